@@ -1,5 +1,6 @@
 //! Tests restores of selected keys into a running ring, from its archive and from an RDB backup.
 
+mod accuracy;
 mod safety;
 
 use crate::backup::{

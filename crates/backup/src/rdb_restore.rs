@@ -1,5 +1,6 @@
 //! Restores an RDB backup or a Redis RDB file. `restore.rs` explains the terms and the parameters.
 
+use crate::archive::set_checkpoint;
 use crate::cluster::Cluster;
 use crate::encryption::Identity;
 use crate::existing_keys::ExistingKeys;
@@ -16,6 +17,7 @@ use crate::undo::{Undo, WriteModes};
 use crate::{Error, Location, Manifest};
 use annulus_redis::dataset;
 use annulus_redis::store::KeyValue;
+use bytes::Bytes;
 use std::sync::Arc;
 
 /// A restore that is ready to run.
@@ -50,7 +52,8 @@ pub(crate) async fn load(
         let (RdbFiles::Backup(location, _) | RdbFiles::Dump(location, _)) = &source;
         let mut undo = Undo::new(&**store, options, location.parent().unwrap_or_else(|| location.clone()))?;
         let plan = plan(&loader, &source, &mut undo).await?;
-        plan.announce(options, progress)?;
+        let source_ms = if let RdbFiles::Backup(_, manifest) = &source { manifest.started_ms() } else { now_ms };
+        plan.announce(Vec::new(), (&cluster.flush_times().await, source_ms), options, progress)?;
         modes = undo.prepare(&plan, progress).await?;
         if options.dry_run {
             return if plan.is_empty() {
@@ -204,6 +207,9 @@ async fn load_files(
 ) -> Result<(), Error> {
     if is_full {
         write_marker(&*loader.store, marker).await?;
+    } else {
+        // An interrupted restore from the archive must not keep these keys as its own.
+        set_checkpoint(&*loader.store, Bytes::new()).await?;
     }
     for (location, bytes, manifest_entry) in files(source).into_iter().skip(marker.files) {
         // Keys are written without comparing them with the cluster's keys.

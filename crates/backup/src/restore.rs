@@ -9,7 +9,7 @@
 //! The functions share some parameters. `store` reads and writes the keys of the cluster, and `cluster` queries its members. `from`
 //! is the source's URL and parsed location.
 
-use crate::archive::{Archive, FlaggedSlots, Segment, Session, restore_in_place};
+use crate::archive::{Archive, FlaggedSlots, Segment, Session, lag_warning, restore_in_place};
 use crate::choice::{Purpose, Scope};
 use crate::cluster::Cluster;
 use crate::create::data_id;
@@ -62,6 +62,9 @@ pub async fn restore(
         return restore.selected_keys().await;
     }
     let Some(Reached { mut marker, .. }) = restore.catch_up().await? else { return Ok(()) };
+    if let Some(warning) = marker.archive.as_ref().and_then(|state| lag_warning(state.goal_ms, options.until_ms)) {
+        progress.note(warning);
+    }
     if marker.archive.as_ref().is_some_and(|state| state.lacks_causality) {
         progress.update(|report| {
             let separator = if report.message.is_empty() { "" } else { "; " };

@@ -10,12 +10,15 @@ use annulus_redis::dataset::{self, ItemConverter, is_large_bit_array};
 use annulus_redis::rdb::{self, Item};
 use annulus_redis::store::KeyValue;
 use bytes::Bytes;
+use dynamo::hlc::Hlc;
 use dynamo::object::{Object, Value};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 /// Maximum number of keys that are compared or written at the same time.
 pub(crate) const REQUESTS_MAX: usize = 128;
+/// A flush up to this long before the source may be the mistake that a restore is meant to undo.
+const FLUSH_AGE_MS_MAX: u64 = 24 * 3_600_000;
 
 /// A set of keys.
 #[derive(Clone, Debug, Default)]
@@ -123,21 +126,38 @@ impl Plan {
         self.databases_with_replaced_keys().next().is_some()
     }
 
-    /// Logs and reports the plan.
+    /// Logs and reports the plan. `candidates` are databases that are known to have had selected keys. `flushes` has the timestamp of each
+    /// database's last flush, and `source_ms` is the time of the source.
     ///
     /// # Errors
-    /// Fails if a pattern matches keys in several databases, which the user has not named. They may belong to different tenants.
-    pub(crate) fn announce(&self, options: &RestoreOptions, progress: &Progress) -> Result<(), Error> {
+    /// Fails if a pattern may refer to several databases, which the user has not named. They may belong to different tenants, and the
+    /// source may lack the keys of the intended one.
+    pub(crate) fn announce(
+        &self,
+        mut candidates: Vec<u64>,
+        (flushes, source_ms): (&[u64], u64),
+        options: &RestoreOptions,
+        progress: &Progress,
+    ) -> Result<(), Error> {
         let mut matches = Vec::new();
-        for &DatabasePlan { database, replaced, created, equal, kept, expired } in self.0.values() {
+        for counts @ &DatabasePlan { database, replaced, created, equal, kept, expired } in self.0.values() {
             tracing::info!(database, replaced, created, equal, kept, expired, "plan of the restore");
-            let keys = replaced + created + equal + kept;
-            matches.extend((keys > 0).then(|| format!("{keys} in database {database}")));
+            matches.push(format!("{} in database {database}", counts.keys()));
         }
         progress.update(|report| report.plan = self.0.values().copied().collect());
-        if matches.len() > 1 && Selection::of(options).may_be_ambiguous() {
+        // A flush of another database counts only if it is later than that of the matching one, so `FLUSHALL` never does.
+        let flushes = (0..).zip(flushes.iter().copied());
+        let own_flushes = flushes.clone().filter(|(database, _)| self.0.contains_key(database));
+        let since = own_flushes
+            .map(|(_, time)| time)
+            .fold(Hlc::from_wall(source_ms).minus_ms(FLUSH_AGE_MS_MAX).0, u64::max);
+        candidates.extend(flushes.filter(|&(_, time)| time > since).map(|(database, _)| database));
+        let emptied =
+            BTreeSet::from_iter(candidates).into_iter().filter(|database| !self.0.contains_key(database));
+        matches.extend(emptied.map(|database| format!("deleted keys in database {database}")));
+        if !self.is_empty() && matches.len() > 1 && Selection::of(options).may_be_ambiguous() {
             return Err(Error::Invalid(format!(
-                "nothing was restored, because the pattern matches keys in several databases: {}; choose one or more with --database",
+                "nothing was restored, because the pattern may refer to keys in several databases: {}; choose one or more with --database",
                 matches.join(", ")
             )));
         }

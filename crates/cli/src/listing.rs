@@ -99,11 +99,15 @@ fn format_archive(archive: &Value) -> String {
         );
         for flush in elements(window, "flushes") {
             let databases: Vec<String> = elements(flush, "databases").map(Value::to_string).collect();
-            let at = string_field(flush, "at");
+            let (at, last_point) = (string_field(flush, "at"), flush["lastPoint"].as_str());
+            let until = last_point.unwrap_or(at);
             let _ = match databases.len() {
-                DATABASES => write!(text, "\n    FLUSHALL, undone by --until {at}"),
-                _ => write!(text, "\n    FLUSHDB, undone by --until {at} --database {}", databases.join(",")),
+                DATABASES => write!(text, "\n    FLUSHALL, undone by --until {until}"),
+                _ => write!(text, "\n    FLUSHDB, undone by --until {until} --database {}", databases.join(",")),
             };
+            if last_point.is_some() {
+                let _ = write!(text, "\n      the archive lacks the writes from then until the flush at {at}");
+            }
         }
         if window["hasMoreFlushes"] == true {
             text.push_str("\n    and earlier flushes");
@@ -151,8 +155,11 @@ mod tests {
     fn archives_are_listed_with_their_windows_flushes_and_damage() {
         let flushes =
             json!([{"at": "T4.250Z", "databases": [8]}, {"at": "T3.001Z", "databases": Vec::from_iter(0..16)}]);
-        let windows =
-            json!([{"from": "T2", "to": "T5", "keys": 7, "flushes": flushes}, {"from": "T0", "to": "T1"}]);
+        let late = json!([{"at": "T1.900Z", "databases": [0], "lastPoint": "T0.500Z"}]);
+        let windows = json!([
+            {"from": "T2", "to": "T5", "keys": 7, "flushes": flushes},
+            {"from": "T0", "to": "T1", "flushes": late},
+        ]);
         let current =
             json!({"archive": "a", "cluster": "c", "windows": windows, "damaged": ["segment 9 is missing"]});
         let of_earlier_release = json!({"archive": "b", "cluster": "d", "from": "T0", "upTo": "T1"});
@@ -162,6 +169,8 @@ _archive/a of cluster c
     FLUSHDB, undone by --until T4.250Z --database 8
     FLUSHALL, undone by --until T3.001Z
   restorable from T0 to T1
+    FLUSHDB, undone by --until T0.500Z --database 0
+      the archive lacks the writes from then until the flush at T1.900Z
   damaged: segment 9 is missing
 
 _archive/b of cluster d

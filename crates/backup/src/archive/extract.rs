@@ -25,6 +25,7 @@ use dynamo::object::{Object, Payload, Value, pack_string, unpack_tree};
 use dynamo::token::slot;
 use parking_lot::Mutex;
 use prost::Message;
+use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 
@@ -66,6 +67,8 @@ struct Files {
     /// A bit for each group whose pages are wanted.
     filter: Mutex<Vec<u8>>,
     selection: Selection,
+    /// See [`Extract::databases`].
+    databases: Mutex<BTreeSet<u64>>,
     /// The time of the recovery point.
     time_ms: u64,
 }
@@ -97,6 +100,7 @@ impl Extract {
             collections: Mutex::new(Sorter::new(BUFFER_BYTES)),
             filter: Mutex::new(vec![0; FILTER_BITS / 8]),
             selection: Selection::of(options),
+            databases: Mutex::default(),
             time_ms: point.cut_ms,
         });
         let replay = async |entries, message: &str| {
@@ -117,6 +121,11 @@ impl Extract {
             replay(Entries::WantedPages, "reading the large collections from the archive").await?;
         }
         Ok(Self(files))
+    }
+
+    /// Returns the databases that have had selected keys since the base, even if those were deleted before the recovery point.
+    pub(super) fn databases(&self) -> Vec<u64> {
+        self.0.databases.lock().iter().copied().collect()
     }
 
     pub(super) async fn batches(&self) -> Result<Batches, Error> {
@@ -167,6 +176,7 @@ impl Files {
         let (database, key) = Database::decode_key(stored_key);
         let is_selected = database.is_client_database() && self.selection.contains(database.number().into(), &key);
         if is_selected && entries != Entries::WantedPages {
+            self.databases.lock().insert(database.number().into());
             let value = if object.exists_at(self.time_ms) { object.encode() } else { Bytes::new() };
             self.keys.lock().insert(Bytes::copy_from_slice(stored_key), value)?;
         }

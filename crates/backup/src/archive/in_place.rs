@@ -2,17 +2,19 @@
 //!
 //! It [extracts](super::extract) the keys, compares them with the cluster to announce its plan, and then writes them in batches. Before
 //! each batch, it stores a *checkpoint* in the cluster. A restore of the same recovery point and selection continues from there, unless
-//! the checkpoint is complete or old, or a selected database has been flushed since. A new run also recreates the earlier keys that are
-//! missing again, whereas a retry of the same run leaves them to the clients.
+//! the checkpoint is complete or old, or a flush of a selected database or another restore has come in between. A new run also recreates
+//! the earlier keys that are missing again, whereas a retry of the same run leaves them to the clients.
 
 use super::bucket::Archive;
 use super::extract::{Extract, ExtractedKey};
 use super::segment::Segment;
+use super::timeline::lag_warning;
 use crate::Error;
 use crate::cut::NOT_CAUSAL_WARNING;
 use crate::file::hex;
 use crate::loader::{key_of, memory_bytes, put, put_siblings};
 use crate::manifest::rfc3339;
+use crate::marker::read_marker;
 use crate::progress::{DatabasePlan, Phase, Progress};
 use crate::rate_limiter::RateLimiter;
 use crate::retry::{cluster_error, with_retries};
@@ -30,6 +32,8 @@ use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
+/// Name of the checkpoint in the cluster's metadata. There is only one, so each restore discards that of its predecessor.
+const CHECKPOINT: &str = "restored-keys";
 /// Time after which another run does not continue from a checkpoint.
 const RESUMABLE_MS_MAX: u64 = 24 * 3_600_000;
 
@@ -37,6 +41,8 @@ const RESUMABLE_MS_MAX: u64 = 24 * 3_600_000;
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 struct Checkpoint {
+    /// A hash of the recovery point and the selection.
+    request: String,
     /// ID of the run that wrote it.
     run: String,
     started_at: String,
@@ -46,9 +52,9 @@ struct Checkpoint {
     is_done: bool,
     /// The position of the last key of the last complete batch.
     position: Vec<u8>,
-    /// The later keys that may have been restored, by a hash of their position. The value is the key's latest timestamp before that.
-    /// If it has a later one now, it was written by the restore or by a client, and must not be written again.
-    pending: BTreeMap<String, u64>,
+    /// The later keys that may have been restored, by a hash of their position. The value is the key's latest timestamp and its version
+    /// before that. If both have changed, it was written by the restore or by a client, and must not be written again.
+    pending: BTreeMap<String, (u64, Option<u64>)>,
     skipped: Skipped,
 }
 
@@ -67,8 +73,6 @@ struct InPlaceRestore<'a> {
     store: &'a dyn KeyValue,
     options: &'a RestoreOptions,
     progress: &'a Progress,
-    /// Name of the checkpoint in the cluster's metadata.
-    name: String,
     checkpoint: Checkpoint,
     /// Whether this run wrote the checkpoint.
     is_retry: bool,
@@ -92,6 +96,7 @@ pub(crate) async fn restore_in_place(
         progress.note(format!("already restored at {started_at}; nothing was written"));
         return progress.report().skipped.check(options.allow_skipped_keys);
     }
+    lag_warning(point.time_ms, options.until_ms).into_iter().for_each(|warning| progress.note(warning));
     if point.lacks_causality() {
         progress.note(NOT_CAUSAL_WARNING.to_owned());
     }
@@ -109,7 +114,7 @@ pub(crate) async fn restore_in_place(
         let selection = Selection::of(options);
         return Err(Error::Invalid(format!("nothing was restored: at {up_to}, no key {selection}was unexpired")));
     }
-    plan.announce(options, progress)?;
+    plan.announce(extract.databases(), (flushes, point.time_ms), options, progress)?;
     let modes = undo.prepare(&plan, progress).await?;
     if options.dry_run {
         return Ok(());
@@ -134,10 +139,13 @@ impl<'a> InPlaceRestore<'a> {
     ) -> Result<Self, Error> {
         let RestoreOptions { only_missing, databases, run, .. } = options;
         let request = format!("{} {} {only_missing} {}", archive.history(), point.time_ms, Selection::of(options));
-        let name = format!("restored-keys:{}", hash(request.as_bytes()));
-        let read = || async { Ok(dataset::metadata(store, &name).await?) };
+        let request = hash(request.as_bytes());
+        let read = || async { Ok(dataset::metadata(store, CHECKPOINT).await?) };
         let text = with_retries(read).await?.map_err(Error::Cluster)?;
         let stored: Option<Checkpoint> = text.and_then(|text| serde_json::from_slice(&text).ok());
+        // Full restores and live migrations write the marker instead of the checkpoint.
+        let filled_ms = read_marker(store).await?.and_then(|marker| marker.saved_ms).unwrap_or(0);
+        let stored = stored.filter(|stored| stored.request == request && stored.saved_ms >= filled_ms);
         let is_selected = |(database, _): &(u8, u64)| databases.is_empty() || databases.contains(database);
         let flush_times = (0..).zip(flushes.iter().copied()).filter(is_selected);
         let flushed_until = flush_times.map(|(_, time)| time).max().unwrap_or(0);
@@ -149,10 +157,11 @@ impl<'a> InPlaceRestore<'a> {
                 && flushed_until <= stored.flushed_until;
             if stored.is_done { is_retry } else { is_resumable }
         };
-        let new = || Checkpoint { started_at: rfc3339(store.now_ms()), flushed_until, ..Checkpoint::default() };
-        let checkpoint = stored.filter(applies).unwrap_or_else(new);
+        let new =
+            Checkpoint { request, started_at: rfc3339(store.now_ms()), flushed_until, ..Checkpoint::default() };
+        let checkpoint = stored.filter(applies).unwrap_or(new);
         progress.update(|report| report.skipped = checkpoint.skipped.clone());
-        Ok(Self { store, options, progress, name, checkpoint, is_retry })
+        Ok(Self { store, options, progress, checkpoint, is_retry })
     }
 
     /// Converts every key, and compares it with the cluster.
@@ -194,11 +203,11 @@ impl<'a> InPlaceRestore<'a> {
         limiter: &RateLimiter,
     ) -> Result<u64, Error> {
         let (comparisons, mut writes, mut in_doubt) = (self.compare_all(batch).await?, Vec::new(), 0);
-        for (key, Comparison { effect, timestamp, is_in_doubt, .. }) in batch.iter().zip(comparisons) {
+        for (key, Comparison { effect, timestamp, version, is_in_doubt }) in batch.iter().zip(comparisons) {
             let (mode, is_reached) = (modes.next()?, key.position <= self.checkpoint.position);
             let Some(item) = key.item.as_ref().filter(|_| !(is_reached && self.is_retry)) else { continue };
             if !is_reached {
-                self.checkpoint.pending.entry(hash(&key.position)).or_insert(timestamp);
+                self.checkpoint.pending.entry(hash(&key.position)).or_insert((timestamp, version));
                 // From here on, a retry of this run needs to repeat nothing before the position.
                 self.checkpoint.run.clone_from(&self.options.run);
             }
@@ -260,18 +269,24 @@ impl<'a> InPlaceRestore<'a> {
         };
         let version = dataset::version_of(&current, now_ms);
         let timestamp = current.max_timestamp().map_or(0, |timestamp| timestamp.0);
+        // A sweep of expired fields changes only the timestamp.
+        let has_changed = |before: &(u64, _)| timestamp > before.0 && (version.is_none() || version != before.1);
         let is_in_doubt = (effect == Effect::Replace || (effect == Effect::Create && self.is_retry))
-            && self.checkpoint.pending.get(&hash(&key.position)).is_some_and(|before| timestamp > *before);
+            && self.checkpoint.pending.get(&hash(&key.position)).is_some_and(has_changed);
         Ok(Comparison { effect: if is_in_doubt { Effect::Keep } else { effect }, timestamp, version, is_in_doubt })
     }
 
     async fn save(&mut self) -> Result<(), Error> {
         (self.checkpoint.skipped, self.checkpoint.saved_ms) =
             (self.progress.report().skipped, self.store.now_ms());
-        let text = Bytes::from(serde_json::to_vec(&self.checkpoint).map_err(cluster_error)?);
-        let write = || async { Ok(dataset::set_metadata(self.store, &self.name, text.clone()).await?) };
-        with_retries(write).await?.map_err(Error::Cluster)
+        set_checkpoint(self.store, serde_json::to_vec(&self.checkpoint).map_err(cluster_error)?.into()).await
     }
+}
+
+/// Replaces the checkpoint. An empty text discards it.
+pub(crate) async fn set_checkpoint(store: &dyn KeyValue, text: Bytes) -> Result<(), Error> {
+    let write = || async { Ok(dataset::set_metadata(store, CHECKPOINT, text.clone()).await?) };
+    with_retries(write).await?.map_err(Error::Cluster)
 }
 
 fn hash(bytes: &[u8]) -> String {

@@ -16,6 +16,8 @@ use uuid::Uuid;
 
 /// Maximum number of segments with flushes that are listed for a window. Finding one takes up to 20 requests.
 const FLUSHES_MAX: usize = 20;
+/// Users are warned if a recovery point is further than this before the time that they want: twice the default interval.
+const LAG_MS_MAX: u64 = 10_000;
 
 /// An archive, as `annulus-node backups` lists it. Times are in RFC 3339 format.
 #[derive(Clone, Debug, Default, Serialize)]
@@ -47,7 +49,7 @@ struct WindowDescription {
     to: String,
     /// The approximate number of keys at its end.
     keys: Option<u64>,
-    /// Newest first.
+    /// Newest first, including those between this window and the next.
     flushes: Vec<Flush>,
     /// Whether there are earlier flushes.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -56,9 +58,24 @@ struct WindowDescription {
 
 /// A `FLUSHDB` or `FLUSHALL`. A restore to its time omits it.
 #[derive(Clone, Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
 struct Flush {
     at: String,
     databases: Vec<usize>,
+    /// The time that restores the last recovery point before it, if that point is old or ends its window.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    last_point: Option<String>,
+}
+
+/// Returns a warning if a recovery point with all writes before `time_ms` is much older than the user has asked for.
+pub(crate) fn lag_warning(time_ms: u64, until_ms: Option<u64>) -> Option<String> {
+    let lag_ms = until_ms?.saturating_sub(time_ms);
+    (lag_ms > LAG_MS_MAX).then(|| {
+        format!(
+            "the last recovery point is {} s before the requested time, and lacks the writes in between",
+            lag_ms / 1000
+        )
+    })
 }
 
 /// Describes each archive in a backup directory. With `verifies`, it reads all files to find the corrupt ones.
@@ -86,9 +103,12 @@ impl Archive {
     async fn describe(&self, verifies: bool) -> Result<Option<Description>, Error> {
         let corruption = if verifies { self.verify_all().await? } else { Corruption::default() };
         let (inventory, mut windows) = (self.inventory(&corruption).await?, Vec::new());
+        let mut next = inventory.newest.clone().unwrap_or_default();
         for window in &inventory.windows {
             let [from, to] = [window.from_ms, window.end_ms].map(|cut_ms| rfc3339(second_after(cut_ms)));
-            let (flushes, has_more_flushes) = self.flushes(window).await?;
+            let first = self.segment(*window.numbers.start()).await?;
+            let (flushes, has_more_flushes) = self.flushes(window, &first, &next).await?;
+            next = first;
             windows.push(WindowDescription { from, to, keys: window.keys, flushes, has_more_flushes });
         }
         let newest = inventory.newest.as_ref();
@@ -136,29 +156,37 @@ impl Archive {
         Ok(())
     }
 
-    /// Returns the newest flushes after a window's first point, and whether there are more. A segment records only the last flush of
-    /// each database.
-    async fn flushes(&self, window: &Span) -> Result<(Vec<Flush>, bool), Error> {
-        let (first, mut flushes) = (self.segment(*window.numbers.start()).await?, Vec::new());
+    /// Returns the newest flushes after a window's first point, and whether there are more. `next` is the first point of the next window,
+    /// or the newest segment.
+    async fn flushes(&self, window: &Span, first: &Segment, next: &Segment) -> Result<(Vec<Flush>, bool), Error> {
         let mut after = self.segment(*window.numbers.end()).await?;
+        let mut flushes = flushes_between(&after, next, /* ends_window */ true);
         for _ in 0..FLUSHES_MAX {
             if after.flushed_until == first.flushed_until {
                 break;
             }
             let differs = |segment: &Segment| segment.flushed_until != after.flushed_until;
             let before = self.last_where(first.number..=after.number, differs).await?;
-            let (before, mut databases) = (before.unwrap_or_else(|| first.clone()), BTreeMap::<_, Vec<_>>::new());
-            for (database, time) in after.flushed_until.iter().enumerate() {
-                if time > before.flushed_until.get(database).unwrap_or(&0) {
-                    databases.entry(Hlc(*time).millis()).or_default().push(database);
-                }
-            }
-            flushes.extend(databases.into_iter().rev().map(|(at_ms, databases)| {
-                let at = humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(at_ms));
-                Flush { at: at.to_string(), databases }
-            }));
+            let before = before.unwrap_or_else(|| first.clone());
+            flushes.extend(flushes_between(&before, &after, /* ends_window */ false));
             after = before;
         }
         Ok((flushes, after.flushed_until != first.flushed_until))
     }
+}
+
+/// Returns the flushes after a recovery point, newest first. A segment records only the last flush of each database.
+fn flushes_between(point: &Segment, later: &Segment, ends_window: bool) -> Vec<Flush> {
+    let mut databases = BTreeMap::<_, Vec<_>>::new();
+    for (database, time) in later.flushed_until.iter().enumerate() {
+        if time > point.flushed_until.get(database).unwrap_or(&0) {
+            databases.entry(Hlc(*time).millis()).or_default().push(database);
+        }
+    }
+    let format = |ms| humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(ms)).to_string();
+    let flush = |(at_ms, databases)| {
+        let is_interrupted = ends_window || at_ms > point.time_ms + LAG_MS_MAX;
+        Flush { at: format(at_ms), databases, last_point: is_interrupted.then(|| format(point.cut_ms + 1)) }
+    };
+    databases.into_iter().rev().map(flush).collect()
 }

@@ -332,3 +332,28 @@ async fn listing_has_every_window_with_its_flushes() {
         assert!(listed.contains("0000000009 is missing") && listed.contains("\"databases\":[1]"), "{listed}");
     }
 }
+
+#[tokio::test]
+async fn flush_during_an_interruption_is_listed_with_the_last_point_before_it() {
+    for (story, at) in [
+        ("new=4 .. wait=20 flush=1 ..", "00:50.001"),
+        ("new=4 .. wait=50 flush=1 wait=10 ..", "01:20.001"),
+        ("new=4 .. wait=900 flush=1 ..", "15:30.001"),
+        ("new=4 .. flush=5000 gap ..", "00:35.000"),
+        ("new=4 .. flush=5000 gap .", "00:35.000"),
+    ] {
+        let world = play(story).await;
+        let listed = serde_json::json!(describe_all(&world.directory, false).await.unwrap());
+        let windows = listed[0]["windows"].as_array().unwrap();
+        let flushes = Vec::from_iter(windows.iter().flat_map(|window| window["flushes"].as_array().unwrap()));
+        let (at, last_point) = (format!("1970-01-01T00:{at}Z"), "1970-01-01T00:00:30.001Z");
+        assert_eq!(
+            flushes,
+            [&serde_json::json!({"at": at, "databases": [1], "lastPoint": last_point})],
+            "{story}"
+        );
+        let options = RestoreOptions { until_ms: Some(30_001), ..RestoreOptions::default() };
+        let restored = world.restore("", Purpose::Keys(Some(id(0))), &options).await;
+        assert_eq!(restored.unwrap().unwrap().time_ms, 30_000, "{story}");
+    }
+}
