@@ -21,12 +21,16 @@ for _ in $(seq 300); do
 done
 export ANNULUS_NODES="127.0.0.1:$ANNULUS_PORT 127.0.0.1:$((ANNULUS_PORT + 1)) 127.0.0.1:$((ANNULUS_PORT + 2))"
 
+# Sends the node with the number in the first argument the signal in the second, such as TERM.
+offer signal <<SIGNAL
+"$node" dev status --json --dir "$ring" | python3 -c 'import json, os, signal, sys
+os.kill(json.load(sys.stdin)["nodes"][int(sys.argv[1])]["pid"], signal.Signals["SIG" + sys.argv[2]])' "\$@"
+SIGNAL
 # Each call kills one node, alternating between nodes 1 and 2. The supervisor restarts the node.
 offer kill <<KILL
 which=\$(cat "$scripts/which" 2>/dev/null || echo 1)
 echo \$((3 - which)) >"$scripts/which"
-"$node" dev status --json --dir "$ring" | python3 -c 'import json, os, signal, sys
-os.kill(json.load(sys.stdin)["nodes"][int(sys.argv[1])]["pid"], signal.SIGKILL)' "\$which"
+"$scripts/signal" "\$which" KILL
 KILL
 # Scales the ring to the number of nodes in the first argument.
 offer scale <<SCALE

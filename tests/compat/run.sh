@@ -116,6 +116,9 @@ if [ "$where" != kubernetes ]; then
   wait "$resizing" || { echo "scaling: FAILED" && failed=$((failed + 1)); }
 fi
 
+[ "$where" != sidecar ] || check queues "[ -x '$cache/python-uses/bin/celery' ] && [ -d '$cache/javascript/node_modules/bullmq' ]" \
+  "'$here/queues.sh' '$scripts' '$cache/python-uses/bin/python'"
+
 # Migration from Redis. RIOT is one of the migration tools that are tested.
 export ANNULUS_RIOT="$cache/riot/target/dependency"
 check from-redis "$here/../packages.sh redis-server=redis-server && [ -x '$cache/python/bin/python' ] && mkdir -p '$cache/riot' && \
