@@ -30,7 +30,10 @@ async fn restart(ring: &mut VirtualRing, node: usize) {
 
 #[tokio::test(start_paused = true)]
 async fn crash_of_a_node_without_debts_disconnects_no_subscriber() {
-    let (mut ring, mut subscriber) = subscribed("news").await;
+    // With five nodes, a majority remains when a second one is down.
+    let mut ring = VirtualRing::with_size(5, 16);
+    ring.start().await;
+    let mut subscriber = subscribe(&ring, 1, "news").await;
     // Node 0 owes this message to node 2 until that returns. The restart also makes node 2 forget all that it has witnessed.
     ring.stop_node(2).await;
     execute(&ring, 0, "PUBLISH news 1").await;

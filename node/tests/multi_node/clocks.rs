@@ -169,7 +169,8 @@ async fn write_with_the_time_from_before_a_suspension_is_not_acknowledged() {
 async fn node_whose_clocks_have_both_stopped_takes_the_later_time_of_its_only_peer() {
     let ring = start().await;
     ring.isolated.send_replace(Some(0));
-    let _ = query::<u8>(&mut ring.client(0).await, "PUBLISH channel message").await;
+    // This makes node 0 notice that it is isolated.
+    command("PUBLISH channel message").exec_async(&mut ring.client(0).await).await.unwrap_err();
     ring.clock_offsets_ms[1..].iter().for_each(|offset_ms| offset_ms.store(DAY_MS, Relaxed));
     expect(&ring, 1, "SET key# value", Some("OK")).await;
     sleep(3 * SECOND).await;

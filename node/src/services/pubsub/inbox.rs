@@ -15,6 +15,8 @@ use tokio_util::sync::CancellationToken;
 
 /// How long a node that is not a member is remembered. It may be in a ring that has not arrived yet.
 const RETENTION: Duration = Duration::from_mins(10);
+/// How long a sender must seem to run before its outage is examined anew. A peer that has just started has not found it down yet.
+const RUNNING_MIN: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
 pub(super) struct Inbox {
@@ -35,6 +37,8 @@ pub(super) struct Inbox {
     stream: Option<CancellationToken>,
     /// Since when the sender may have had entries that it could not send.
     cut_off_since: Option<Instant>,
+    /// Since when it seems to run without a stream to this node.
+    running_since: Option<Instant>,
     outage: Outage,
     was_member: bool,
     not_member_since: Option<Instant>,
@@ -146,7 +150,8 @@ impl Inbox {
     pub(super) fn check_member(&mut self, may_be_running: impl FnOnce() -> bool) {
         (self.was_member, self.not_member_since) = (true, None);
         let is_running = !self.is_connected() && may_be_running();
-        if is_running {
+        self.running_since = is_running.then(|| self.running_since.unwrap_or_else(Instant::now));
+        if self.running_since.is_some_and(|since| since.elapsed() >= RUNNING_MIN) {
             self.outage = Outage::Unexamined;
         }
         let may_have_crashed = self.run != 0 && !self.has_ended && self.outage != Outage::Reported;
