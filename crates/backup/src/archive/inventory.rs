@@ -266,6 +266,11 @@ impl Span {
         Self { numbers, from_ms, up_to_ms: last.time_ms, end_ms: last.cut_ms, keys: last.keys }
     }
 
+    /// Returns the time that restores its last point, as it is shown to users.
+    pub(crate) fn to_ms(&self) -> u64 {
+        second_after(self.end_ms)
+    }
+
     pub(super) fn window(&self) -> Window {
         let (first, segment) = self.numbers.clone().into_inner();
         Window { from_ms: self.from_ms, up_to_ms: self.up_to_ms, segment, first }

@@ -170,13 +170,37 @@ fn choose_history<'a>(all: &'a [History], request: Request<'_>) -> Result<&'a Hi
         !candidates.iter().any(|other| other.supersedes(history, time_ms, trusts_key_counts))
     };
     match candidates.iter().copied().filter(is_current).collect::<Vec<_>>()[..] {
-        [only] => Ok(only),
+        [only] => check_damaged_successor(all, only, request).map(|()| only),
         _ if candidates.is_empty() => Err(nothing_to_restore(all, request)),
         _ => Err(format!(
             "several clusters have stored data here, and none is known to continue all others; append one of these paths to the URL: {}",
             describe_all(&candidates)
         )),
     }
+}
+
+/// Refuses a time after a window's last point if another history has lost later points. Damage may have erased the evidence that its
+/// cluster had taken over.
+fn check_damaged_successor(all: &[History], history: &History, request: Request<'_>) -> Result<(), String> {
+    let Some(until_ms) = request.until_ms.filter(|_| request.scope != Scope::Archive(history.id)) else {
+        return Ok(());
+    };
+    let Some(window) = history.archive.window_at(until_ms).filter(|window| window.to_ms() < until_ms) else {
+        return Ok(());
+    };
+    let may_have_served = |other: &&History| {
+        other.id != history.id
+            && other.archive.damaged_ms > window.up_to_ms
+            && other.lineage().is_none_or(|lineage| lineage.restored_ms < until_ms)
+            && !history.supersedes(other, until_ms, false)
+    };
+    all.iter().find(may_have_served).map_or(Ok(()), |other| {
+        Err(format!(
+            "the archive {} is damaged, and its cluster may have served clients at that time; to restore older data, specify an earlier time, or append this path to the URL: {}",
+            other.id,
+            describe(history)
+        ))
+    })
 }
 
 /// Returns the history that had a cluster's data at a time: its own, or the one from which it was restored later.

@@ -253,6 +253,22 @@ async fn damage_is_bypassed_or_reported() {
     .await;
 }
 
+#[tokio::test(start_paused = true)]
+async fn time_after_the_last_point_is_refused_if_damage_may_hide_a_successor() {
+    let refusal = "may have served clients at that time";
+    check(&[
+        ("new=4 .. restored .. empty=1 empty=2", "61", refusal),
+        ("new=4 .. restored .. delete=1 corrupt=2", "61", refusal),
+        ("new=4 .. new=4 .. delete-base=1", "61", refusal),
+        ("new=4 .. restored .. empty=1 empty=2", "_archive/0,61", "0 at 30"),
+        ("new=4 .. restored .. empty=1 empty=2", "31", "0 at 30"),
+        // The damaged cluster is known to have started later, or to have been replaced.
+        ("new=4 .. restored .. empty=2", "35", "0 at 30"),
+        ("new=4 .. restored .. @0 empty=1 empty=2", "65", "1 at 60"),
+    ])
+    .await;
+}
+
 #[tokio::test]
 async fn standby_takes_newer_data_of_its_own_history() {
     let mut failures = Vec::new();

@@ -7,6 +7,8 @@ use crate::{Lineage, RestoreOptions};
 use bytes::Bytes;
 use proptest::prelude::*;
 use proptest::sample::Index;
+use proptest::strategy::ValueTree;
+use proptest::test_runner::TestRunner;
 
 #[derive(Clone, Debug)]
 enum Event {
@@ -215,22 +217,56 @@ impl Story {
     }
 }
 
+fn check(events: Vec<Event>) {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
+    runtime.block_on(async {
+        let mut world = World::new();
+        let serving = world.create(Keys::new(), Some(Lineage::default()));
+        let mut story = Story {
+            world,
+            serving,
+            replaced: None,
+            manifest: None,
+            served: Vec::new(),
+            has_rivals: false,
+            may_refuse: false,
+            is_damaged: false,
+        };
+        for event in events {
+            story.play(event).await;
+            story.check_newest().await;
+        }
+        story.check_times().await;
+        story.check_healing().await;
+    });
+}
+
+#[test]
+fn parent_is_not_restored_in_place_of_a_cluster_whose_segments_are_all_damaged() {
+    // An `Index` has no constructor. This returns one that selects the given position.
+    let index = |position, length| {
+        let mut runner = TestRunner::deterministic();
+        let indexes = std::iter::repeat_with(|| any::<Index>().new_tree(&mut runner).unwrap().current());
+        indexes.take(1000).find(|index| index.index(length) == position).unwrap()
+    };
+    let round = || Event::Round(Vec::new());
+    check(vec![
+        round(),
+        round(),
+        Event::Restore(None),
+        round(),
+        Event::Damage(index(0, 1), Some("")),
+        round(),
+        Event::Damage(index(1, 3), Some("")),
+        Event::Restore(Some(index(0, 2))),
+    ]);
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { cases: 64, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
     fn each_restore_gives_the_expected_keys_or_refuses(events in prop::collection::vec(event(), 1..50)) {
-        tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap().block_on(async {
-            let mut world = World::new();
-            let serving = world.create(Keys::new(), Some(Lineage::default()));
-            let mut story =
-                Story { world, serving, replaced: None, manifest: None, served: Vec::new(), has_rivals: false, may_refuse: false, is_damaged: false };
-            for event in events {
-                story.play(event).await;
-                story.check_newest().await;
-            }
-            story.check_times().await;
-            story.check_healing().await;
-        });
+        check(events);
     }
 }
