@@ -108,7 +108,7 @@ pub async fn serve<I, IO>(
                 continue;
             }
             () = sleep_until(held.next_review), if !held.is_empty() => {
-                let Review { admitted, refused } = held.review(server.metrics.admission.vacancies());
+                let Review { admitted, refused } = held.review(&server.metrics.admission);
                 admitted.into_iter().for_each(|(io, endpoints)| accept(&server, &mut connections, io, endpoints));
                 refused.into_iter().for_each(|io| refuse(&server, &mut connections, io, OVERLOADED));
                 continue;
@@ -119,7 +119,7 @@ pub async fn serve<I, IO>(
             None => break,
             Some(Err(error)) => tracing::warn!(%error, "cannot accept a RESP connection"),
             Some(Ok((io, endpoints))) => {
-                if let Some(io) = held.hold(io, endpoints, server.metrics.admission.vacancies()) {
+                if let Some(io) = held.hold(io, endpoints, &server.metrics.admission) {
                     accept(&server, &mut connections, io, endpoints);
                 }
             }

@@ -143,6 +143,11 @@ impl Admission {
         state.finished_in(state.tolerated_wait).saturating_sub(state.waiting)
     }
 
+    /// Whether any request waits for its turn.
+    pub(crate) fn has_queue(&self) -> bool {
+        self.0.lock().waiting > 0
+    }
+
     /// Returns how long the first request in the queue has waited.
     pub(crate) fn longest_wait(&self) -> Duration {
         self.0.lock().queue.front().map_or(Duration::ZERO, |waiter| waiter.since.elapsed())

@@ -7,16 +7,17 @@
 //! The kernel hands out the oldest connections first, so after an overload it has thousands whose clients have given up. If the node
 //! executed their requests, it would never reach a connection in time. It therefore keeps checking new connections for a while.
 
+use super::admission::Admission;
 use super::{ClientIo, Endpoints};
 use std::collections::VecDeque;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Interval between calls of [`HeldConnections::review`] while the queue of requests is full.
+/// Interval between calls of [`HeldConnections::review`] while requests wait for their turn.
 const REVIEW_INTERVAL: Duration = Duration::from_millis(100);
 /// Otherwise a connection is held only until the runtime has noticed whether its client has closed it.
 const CHECK_TIME: Duration = Duration::from_millis(1);
-/// How long after the queue was last full new connections are still checked.
+/// How long after an overload new connections are still checked.
 const AFTERMATH: Duration = Duration::from_secs(5);
 /// A connection is refused after this long, which is before a client with the recommended timeout gives up.
 const HOLD_MAX: Duration = Duration::from_secs(4);
@@ -28,7 +29,7 @@ const HELD_MAX: usize = 32;
 pub(crate) struct HeldConnections<IO> {
     /// The oldest first.
     connections: VecDeque<(IO, Endpoints, Instant)>,
-    /// When the queue of requests was last seen to be full.
+    /// When the overload was last seen.
     overloaded_at: Option<Instant>,
     pub(crate) next_review: Instant,
 }
@@ -52,27 +53,29 @@ impl<IO: ClientIo> HeldConnections<IO> {
         self.connections.len() >= HELD_MAX
     }
 
-    /// Holds a new connection, or returns it if it can be served at once. `vacancies` is the room in the queue of requests.
-    pub(crate) fn hold(&mut self, io: IO, endpoints: Endpoints, vacancies: usize) -> Option<IO> {
+    /// Holds a new connection, or returns it if it can be served at once.
+    pub(crate) fn hold(&mut self, io: IO, endpoints: Endpoints, admission: &Admission) -> Option<IO> {
         if self.is_empty() {
-            if vacancies > 0 && self.overloaded_at.is_none_or(|at| at.elapsed() >= AFTERMATH) {
+            if admission.vacancies() > 0 && self.overloaded_at.is_none_or(|at| at.elapsed() >= AFTERMATH) {
                 return Some(io);
             }
-            self.schedule_review(vacancies > 0);
+            self.schedule_review(admission);
         }
         self.connections.push_back((io, endpoints, Instant::now()));
         None
     }
 
-    fn schedule_review(&mut self, has_room: bool) {
-        self.next_review = Instant::now() + if has_room { CHECK_TIME } else { REVIEW_INTERVAL };
-        self.overloaded_at = self.overloaded_at.max((!has_room).then(Instant::now));
+    /// Only a node without waiting requests has the time to work off the kernel's connections.
+    fn schedule_review(&mut self, admission: &Admission) {
+        let is_busy = admission.has_queue();
+        self.next_review = Instant::now() + if is_busy { REVIEW_INTERVAL } else { CHECK_TIME };
+        self.overloaded_at = self.overloaded_at.max(is_busy.then(Instant::now));
     }
 
     /// Admits one connection for each vacancy, and at least one. The newest are preferred, because their clients will wait the longest
     /// for a reply. Refuses those that their clients have closed.
-    pub(crate) fn review(&mut self, vacancies: usize) -> Review<IO> {
-        let (mut admitted, mut refused) = (Vec::new(), Vec::new());
+    pub(crate) fn review(&mut self, admission: &Admission) -> Review<IO> {
+        let (mut admitted, mut refused, vacancies) = (Vec::new(), Vec::new(), admission.vacancies());
         let (all_fit, now) = (self.connections.len() <= vacancies, Instant::now());
         for (io, endpoints, since) in std::mem::take(&mut self.connections).into_iter().rev() {
             if io.is_read_closed() || (!all_fit && now - since >= HOLD_MAX) {
@@ -83,7 +86,7 @@ impl<IO: ClientIo> HeldConnections<IO> {
                 self.connections.push_front((io, endpoints, since));
             }
         }
-        self.schedule_review(vacancies > admitted.len());
+        self.schedule_review(admission);
         admitted.reverse();
         Review { admitted, refused }
     }
