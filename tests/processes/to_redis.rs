@@ -16,6 +16,7 @@ fn cluster_mode_is_reported_unless_disabled() -> anyhow::Result<()> {
     for (environment, field, setting) in [
         (&[][..], "cluster_enabled:1", "yes"),
         (&[("ANNULUS_REPORT_STANDALONE", "true")], "cluster_enabled:0", "no"),
+        (&[("ANNULUS_REFUSE_CLUSTER", "true")], "cluster_enabled:0", "no"),
     ] {
         let ring = Ring::start_with_env(environment, &ONE_NODE)?;
         let mut client = connect(&ring, 0)?;
@@ -29,7 +30,15 @@ fn cluster_mode_is_reported_unless_disabled() -> anyhow::Result<()> {
         }
         let (_, found): (String, String) = cmd("CONFIG").arg(&["GET", "cluster-enabled"]).query(&mut client)?;
         ensure!(found == setting, "cluster-enabled is {found}");
-        cmd("CLUSTER").arg("SLOTS").exec(&mut client)?;
+        let is_refused = environment.iter().any(|(name, _)| *name == "ANNULUS_REFUSE_CLUSTER");
+        for command in [&["CLUSTER", "SLOTS"][..], &["CLUSTER", "INFO"], &["READONLY"]] {
+            let error = cmd(command[0]).arg(&command[1..]).exec(&mut client).err();
+            let detail = error.as_ref().and_then(redis::RedisError::detail);
+            ensure!(
+                detail == is_refused.then_some("This instance has cluster support disabled"),
+                "{command:?}: {error:?}"
+            );
+        }
     }
     Ok(())
 }

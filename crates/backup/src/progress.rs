@@ -137,7 +137,7 @@ impl Progress {
     }
 
     /// Logs a note, and adds it to the report.
-    pub(crate) fn note(&self, note: String) {
+    pub fn note(&self, note: String) {
         tracing::info!("{note}");
         self.update(|report| report.notes.push(note));
     }

@@ -28,6 +28,8 @@ use std::time::Duration;
 
 /// Delay before reconnecting to the source.
 const RECONNECT_DELAY: Duration = Duration::from_secs(1);
+const STANDALONE_WARNING: &str = "the source refuses CLUSTER, but Annulus answers it unless spec.redis.refuseCluster (--refuse-cluster) \
+    is set; applications that probe for a cluster, such as JuiceFS, then look for other keys";
 /// Interval between progress messages in the log.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -143,6 +145,9 @@ async fn run(
     loop {
         let failure = match Source::open(source_config, changes, &resume_state).await {
             Ok((mut source, missed_nothing)) => {
+                if !has_connected && source.is_standalone() {
+                    progress.note(STANDALONE_WARNING.to_owned());
+                }
                 (resume_state, has_connected) = (source.resume_state(), true);
                 match copier.run(&mut source, !missed_nothing).await {
                     Ok(()) => return Ok(()),

@@ -134,6 +134,11 @@ impl Source {
         Ok((Self { servers, slots, last_batch: (0, 0) }, all_resumed))
     }
 
+    /// Whether the source is not a Redis Cluster.
+    pub fn is_standalone(&self) -> bool {
+        self.slots.is_empty()
+    }
+
     /// Returns the state that is needed to reconnect and resume.
     pub fn resume_state(&self) -> ResumeState {
         ResumeState {

@@ -93,6 +93,8 @@ pub struct RedisSettings {
     pub pipeline_order: Option<PipelineOrder>,
     /// Whether `INFO` and `CONFIG GET` report that cluster mode is disabled. `CLUSTER` works either way.
     pub report_standalone: bool,
+    /// Whether `CLUSTER` and the other commands of Redis Cluster fail, as on a standalone server.
+    pub refuses_cluster: bool,
     /// Whether clients may or must use TLS, for both RESP and gRPC.
     pub tls: ClientTls,
 }

@@ -105,6 +105,9 @@ pub struct Arguments {
     /// Report `cluster_enabled:0` in `INFO`, for applications and tools that do not support Redis Cluster.
     #[arg(long, env = "ANNULUS_REPORT_STANDALONE")]
     report_standalone: bool,
+    /// Refuse `CLUSTER` as a standalone Redis does, for applications that probe for it. Implies `--report-standalone`.
+    #[arg(long, env = "ANNULUS_REFUSE_CLUSTER")]
+    refuse_cluster: bool,
     /// Do not hold or grant read leases. Every read then queries a quorum, and does not depend on clock rates.
     #[arg(long, env = "ANNULUS_NO_READ_LEASES")]
     no_read_leases: bool,
@@ -292,7 +295,8 @@ fn build_limits(arguments: &Arguments, memory: &MemoryBudgets) -> Limits {
             login_optional: arguments.login_optional,
             cross_slot_transactions: arguments.cross_slot_transactions,
             pipeline_order: arguments.pipeline_order,
-            report_standalone: arguments.report_standalone,
+            report_standalone: arguments.report_standalone || arguments.refuse_cluster,
+            refuses_cluster: arguments.refuse_cluster,
             tls: match (&arguments.peer_tls, arguments.require_client_tls) {
                 (None, _) => ClientTls::None,
                 (Some(_), false) => ClientTls::Optional,

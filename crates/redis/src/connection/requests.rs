@@ -164,6 +164,11 @@ impl<IO: ClientIo> Connection<'_, IO> {
         if may_write(spec, arguments) && self.server.store.policy().read_only {
             return Err(CommandError::Fixed(READ_ONLY));
         }
+        if matches!(spec.id, Id::Cluster | Id::Asking | Id::Readonly | Id::Readwrite)
+            && self.server.store.limits().redis.refuses_cluster
+        {
+            return Err(CommandError::Fixed("ERR This instance has cluster support disabled"));
+        }
         let is_subscription_command = changes_subscriptions(spec.id);
         if self.session.is_in_subscriber_mode()
             && !is_subscription_command
