@@ -68,6 +68,7 @@ struct State {
     read_time: Duration,
     commits: u64,
     scanned: [ScanStats; KEYSPACE_COUNT],
+    read_bytes: u64,
 }
 
 /// Scan statistics of a keyspace. Reads of single keys are not counted.
@@ -98,6 +99,7 @@ impl MemoryEngine {
             commit_delay: Duration::ZERO,
             read_time: Duration::ZERO,
             commits: 0,
+            read_bytes: 0,
             scanned: Default::default(),
         }))
     }
@@ -139,6 +141,12 @@ impl MemoryEngine {
         self.0.lock().scanned[space as usize]
     }
 
+    /// Returns the total size of the values that reads of single keys have returned.
+    #[must_use]
+    pub fn read_bytes(&self) -> u64 {
+        self.0.lock().read_bytes
+    }
+
     /// Returns the number of keys in a keyspace.
     #[must_use]
     pub fn len(&self, space: Keyspace) -> usize {
@@ -154,7 +162,10 @@ impl MemoryEngine {
 
 impl Engine for MemoryEngine {
     fn get(&self, space: Keyspace, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        Ok(self.0.lock().spaces.of(space).get(key).cloned())
+        let mut state = self.0.lock();
+        let value = state.spaces.of(space).get(key).cloned();
+        state.read_bytes += value.as_ref().map_or(0, Bytes::len) as u64;
+        Ok(value)
     }
 
     fn commit(&self, changes: &[Change]) -> Result<(), EngineError> {

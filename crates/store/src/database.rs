@@ -108,6 +108,8 @@ pub struct ScanFilter {
     pub database: Option<Database>,
     /// Unless empty, only the keys in these hash slots, which are in ascending order.
     pub slots: Vec<u16>,
+    /// Whether objects may lack the contents of their values.
+    pub omits_contents: bool,
 }
 
 #[cfg(test)]

@@ -30,6 +30,7 @@ mod checkpoint;
 mod claims;
 mod clocks;
 mod cluster;
+mod complexity;
 mod contention;
 mod converge;
 mod cost;

@@ -128,6 +128,17 @@ impl Object {
         values.first().filter(|_| values.len() == 1)
     }
 
+    /// Drops the contents of the values. The result merges like the object, and still tells whether the key exists, and its type.
+    #[must_use]
+    pub fn without_contents(mut self) -> Self {
+        for value in self.entries.iter_mut().flat_map(|entry| &mut entry.values) {
+            if let Payload::Bytes(bytes) = &mut value.payload {
+                bytes.truncate(if bytes.starts_with(&MARKER) { MARKER.len() + 1 + FIELD_EXPIRY_BYTES } else { 0 });
+            }
+        }
+        self
+    }
+
     /// Returns whether the key has any other type than string.
     #[must_use]
     pub fn is_collection(&self, now_ms: u64) -> bool {

@@ -52,15 +52,13 @@ fn clarify(
     reservation: Option<&MemoryReservation>,
 ) -> CommandError {
     match error {
-        CommandError::ReplyTooLarge { bytes_max } if !returns_data(spec, arguments) && !spec.is_blocking() => {
-            CommandError::ReadTooLarge { bytes_max }
-        }
         CommandError::NeedsMemory { .. } => {
             // A program is a second copy of the request.
             let copies = if store.is_program() { 2 } else { 1 };
             let request_bytes = copies * arguments.iter().map(Bytes::len).sum::<usize>();
             store.unless_over_memory_limit(error, request_bytes + reservation.map_or(0, MemoryReservation::bytes))
         }
+        error if !returns_data(spec, arguments) && !spec.is_blocking() => error.without_reply(),
         error => error,
     }
 }

@@ -239,14 +239,11 @@ impl<'a> Search<'a> {
         let visit = |member: Bytes, score: f64| {
             let point = Point::from_score(score);
             if let Some(distance) = area.distance(centre, point) {
-                bytes += member.len() + size_of::<Match>();
+                bytes += member.len();
                 results.push(Match { member, score, point, distance });
             }
-            if bytes > bytes_max {
-                Err(CommandError::ReplyTooLarge { bytes_max })
-            } else {
-                Ok(results.len() < matches_max)
-            }
+            CommandError::check_elements(bytes, size_of_val(&results[..]), bytes_max)
+                .map(|()| results.len() < matches_max)
         };
         set.visit_score_ranges(&area.score_ranges(centre), visit).await?;
         // COUNT without ANY implies ascending order.

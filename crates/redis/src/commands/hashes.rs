@@ -1,7 +1,10 @@
 //! Hashes: HSET, HGET, HGETALL and the like.
 
 use super::arguments::parse_positive;
+use super::lists::values_reply;
+use super::long_reply::{LongReply, PART_ELEMENTS};
 use super::sets::{CollectionScan, parse_sample_count, sample_indexes};
+use crate::collections::Entry;
 use crate::keyspace::Store;
 use crate::protocol::error::CommandError;
 use crate::protocol::reply::Reply;
@@ -94,20 +97,58 @@ pub(crate) async fn hmget(store: &Store<'_>, arguments: &[Bytes]) -> Result<Repl
     Ok(Reply::Array(values.into_iter().map(|value| value.map_or(Reply::Null, Reply::Bulk)).collect()))
 }
 
+/// Builds a reply from all fields of a hash. Unless it `has_values`, they may be empty.
+async fn all_fields(
+    store: &Store<'_>,
+    key: &Bytes,
+    has_values: bool,
+    build: fn(Vec<Entry>) -> Reply,
+) -> Result<Reply, CommandError> {
+    let (mut hash, mut reply) = (Hash::open(store, key).await?, LongReply::new(store));
+    let (mut entries, mut from, mut bytes) = (Vec::new(), 0, 0);
+    if has_values && hash.len() <= PART_ELEMENTS {
+        entries = hash.entries().await?;
+    } else {
+        // A slice of the name would retain the page with the values.
+        let only_name = |entry: Entry| Entry { key: Bytes::copy_from_slice(&entry.key), value: Bytes::new() };
+        while let Some(batch) = hash.next_entries(&mut from, PART_ELEMENTS).await? {
+            let batch = batch.into_iter().map(|(entry, _)| if has_values { entry } else { only_name(entry) });
+            entries.extend(batch.inspect(|entry| bytes += entry.bytes()));
+            CommandError::check_elements(
+                bytes,
+                size_of_val(&entries[..]),
+                store.limits().connection_reply_bytes_max,
+            )?;
+            // So large a hash is not sorted.
+            if reply.may_divide && entries.len() as u64 >= PART_ELEMENTS {
+                reply.push(build(std::mem::take(&mut entries)))?;
+                bytes = 0;
+            }
+        }
+    }
+    reply.finish(build(hash.sort_for_reply(entries, |entry| &entry.key).await?))
+}
+
 /// `HGETALL key`
 pub(crate) async fn hgetall(store: &Store<'_>, key: &Bytes) -> Result<Reply, CommandError> {
-    let fields = hash::fields(store, key).await?.into_iter();
-    Ok(Reply::Map(fields.map(|(field, value)| (Reply::Bulk(field), Reply::Bulk(value))).collect()))
+    all_fields(store, key, /* has_values */ true, |entries| {
+        let fields = entries.into_iter().map(decode_field);
+        Reply::Map(fields.map(|(name, value)| (Reply::Bulk(name), Reply::Bulk(value))).collect())
+    })
+    .await
 }
 
 /// `HKEYS key`
 pub(crate) async fn hkeys(store: &Store<'_>, key: &Bytes) -> Result<Reply, CommandError> {
-    Ok(Reply::Array(hash::fields(store, key).await?.into_iter().map(|(field, _)| Reply::Bulk(field)).collect()))
+    let names = |entries: Vec<Entry>| {
+        Reply::Array(entries.into_iter().map(|entry| Reply::Bulk(decode_field(entry).0)).collect())
+    };
+    all_fields(store, key, /* has_values */ false, names).await
 }
 
 /// `HVALS key`
 pub(crate) async fn hvals(store: &Store<'_>, key: &Bytes) -> Result<Reply, CommandError> {
-    Ok(Reply::Array(hash::fields(store, key).await?.into_iter().map(|(_, value)| Reply::Bulk(value)).collect()))
+    all_fields(store, key, /* has_values */ true, values_reply).await
 }
 
 /// `HLEN key`

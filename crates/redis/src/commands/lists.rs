@@ -4,6 +4,7 @@
 //! an operation on the tree, and loads the parts that the operation needs. Changes are written only by `save`.
 
 use super::arguments::parse_positive;
+use super::long_reply::LongReply;
 use crate::collections::Entry;
 use crate::keyspace::Store;
 use crate::protocol::error::CommandError;
@@ -91,8 +92,15 @@ pub(crate) async fn lrange(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
     let start = integer(&arguments[2]).ok_or(CommandError::NotInteger)?;
     let stop = integer(&arguments[3]).ok_or(CommandError::NotInteger)?;
     let mut list = open(store, &arguments[1]).await?;
-    let entries = list.entries(LIST_TREE, resolve_range(start, stop, list.len())).await?;
-    Ok(Reply::Array(entries.into_iter().map(|entry| Reply::Bulk(entry.value)).collect()))
+    let (mut indexes, mut reply) = (resolve_range(start, stop, list.len()), LongReply::new(store));
+    while let Some(part) = reply.next_part(&mut indexes, /* backwards */ false) {
+        reply.push(values_reply(list.entries(LIST_TREE, part).await?))?;
+    }
+    reply.finish(values_reply(list.entries(LIST_TREE, indexes).await?))
+}
+
+pub(super) fn values_reply(entries: Vec<Entry>) -> Reply {
+    Reply::Array(entries.into_iter().map(|entry| Reply::Bulk(entry.value)).collect())
 }
 
 /// `LINDEX key index`

@@ -29,6 +29,7 @@ pub(crate) mod keys;
 pub(crate) mod lcs;
 pub(crate) mod legacy;
 pub(crate) mod lists;
+mod long_reply;
 pub(crate) mod multi_key;
 pub(crate) mod numbers;
 pub(crate) mod object;

@@ -223,7 +223,7 @@ pub(crate) struct Page {
     pub(crate) next: Option<u64>,
 }
 
-/// A scanned key. Its value is dropped, because it can be large.
+/// A scanned key. Replicas do not send its value, which can be large.
 pub(crate) struct Item {
     /// The key in its stored form.
     pub(crate) key: Bytes,
@@ -293,7 +293,7 @@ pub(crate) async fn walk(
                 let slots = slots(partition, view.count()).filter(is_occupied).flat_map(u16::try_from).collect();
                 scan_partition(
                     store,
-                    ScanFilter { database, slots },
+                    ScanFilter { database, slots, omits_contents: true },
                     options,
                     view,
                     partition,

@@ -4,6 +4,7 @@
 //! is a hash of the member followed by the member itself. `name_of` extracts the member from such a key.
 
 use super::arguments::parse_positive;
+use super::long_reply::{LongReply, PART_ELEMENTS};
 use crate::collections::{Entry, name_of};
 use crate::glob;
 use crate::keyspace::Store;
@@ -11,7 +12,7 @@ use crate::protocol::error::CommandError;
 use crate::protocol::parse::integer;
 use crate::protocol::reply::Reply;
 use crate::types::collection::Collection;
-use crate::types::set::{add, are_members, members, open, remove};
+use crate::types::set::{add, are_members, members_of, open, remove};
 use bytes::Bytes;
 use dynamo::object::Kind;
 use rand::rngs::StdRng;
@@ -42,8 +43,18 @@ pub(crate) async fn srem(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply
 
 /// `SMEMBERS key`
 pub(crate) async fn smembers(store: &Store<'_>, key: &Bytes) -> Result<Reply, CommandError> {
-    let members = members(store, key, &store.read(key).await?).await?;
-    Ok(Reply::Set(members.into_iter().map(Reply::Bulk).collect()))
+    let (found, mut reply) = (store.read(key).await?, LongReply::new(store));
+    let mut set = Collection::from_read(store, key, Kind::Set, &found)?;
+    if set.len() <= PART_ELEMENTS {
+        return Ok(Reply::Set(members_of(&mut set).await?.into_iter().map(Reply::Bulk).collect()));
+    }
+    let build =
+        |entries: Vec<Entry>| Reply::Set(entries.iter().map(|entry| Reply::Bulk(name_of(&entry.key))).collect());
+    let mut indexes = 0..set.len();
+    while let Some(part) = reply.next_part(&mut indexes, /* backwards */ false) {
+        reply.push(build(set.entries(MEMBERS_TREE, part).await?))?;
+    }
+    reply.finish(build(set.entries(MEMBERS_TREE, indexes).await?))
 }
 
 /// `SCARD key`
@@ -98,7 +109,7 @@ pub(crate) fn sample_indexes(store: &Store<'_>, length: u64, count: i64) -> Resu
     let sample_size = if count < 0 { sample_size } else { sample_size.min(population) };
     let bytes_max = store.limits().connection_reply_bytes_max;
     if sample_size.saturating_mul(size_of::<Bytes>()) > bytes_max {
-        return Err(CommandError::ReplyTooLarge { bytes_max });
+        return Err(CommandError::TooManyElements { bytes_max });
     }
     if count < 0 {
         return Ok((0..sample_size).map(|_| random.random_range(0..length)).collect());
@@ -261,9 +272,10 @@ pub(crate) async fn combine(
                 let collect_member = |_, entry: Entry| {
                     // Copy the member, because a slice would keep its whole page in memory.
                     let member = Bytes::copy_from_slice(&name_of(&entry.key));
-                    let member_bytes = member.len() + size_of::<Bytes>();
+                    let member_bytes = member.len();
                     bytes += if combined.insert(member) { member_bytes } else { 0 };
-                    if bytes > bytes_max { Err(CommandError::ReplyTooLarge { bytes_max }) } else { Ok(true) }
+                    CommandError::check_elements(bytes, combined.len() * size_of::<Bytes>(), bytes_max)
+                        .map(|()| true)
                 };
                 let (all_indexes, backwards) = (0..u64::MAX, false);
                 set.walk(MEMBERS_TREE, all_indexes, backwards, collect_member).await?;

@@ -31,11 +31,8 @@ pub(crate) async fn sort(store: &Store<'_>, arguments: &[Bytes], read_only: bool
     let (mut columns, mut bytes) = (Vec::new(), 0);
     for pattern in &options.get {
         let column = look_up(store, pattern, elements).await?;
-        bytes +=
-            column.iter().map(|value| value.as_ref().map_or(0, Bytes::len) + size_of::<Reply>()).sum::<usize>();
-        if bytes > bytes_max {
-            return Err(CommandError::ReplyTooLarge { bytes_max });
-        }
+        bytes += column.iter().flatten().map(Bytes::len).sum::<usize>();
+        CommandError::check_elements(bytes, (columns.len() + 1) * column.len() * size_of::<Reply>(), bytes_max)?;
         columns.push(column);
     }
     let row = |index: usize| match columns.is_empty() {

@@ -10,20 +10,50 @@ use crate::protocol::reply::Reply;
 use crate::types::collection::Collection;
 use crate::types::encoding::sorted_set::{Members, nan_to_zero};
 use crate::types::set;
-use crate::types::sorted_set::members_with_scores;
+use crate::types::sorted_set::{SortedSet, members_with_scores};
 use bytes::Bytes;
 use dynamo::object::Kind;
 use std::collections::HashMap;
 
+/// A lookup costs about as much as reading this many members in order.
+const LOOKUP_MEMBERS: u64 = 8;
+/// The number of members that are looked up at a time.
+const BATCH_MEMBERS: usize = 256;
+
 /// Returns the members and scores of `key`, which was read as `found`. Each member of a plain set has the score 1.
 async fn input_members(store: &Store<'_>, key: &Bytes, found: &ReadResult) -> Result<Members, CommandError> {
-    match found.visible().map(|visible| visible.kind) {
+    let members = match found.visible().map(|visible| visible.kind) {
         Some(Kind::Set) => {
-            let members = set::members(store, key, found).await?.into_iter();
-            Ok(members.map(|member| (member, 1.0)).collect())
+            set::members(store, key, found).await.map(|all| all.into_iter().map(|member| (member, 1.0)).collect())
         }
         _ => members_with_scores(store, key, found).await,
+    };
+    members.map_err(CommandError::without_reply)
+}
+
+/// Like [`input_members`], but only for those among `candidates`.
+async fn look_up(
+    store: &Store<'_>,
+    key: &Bytes,
+    found: &ReadResult,
+    candidates: Vec<Bytes>,
+) -> Result<Members, CommandError> {
+    let mut members = Vec::new();
+    // Each batch opens the set again, which drops the pages of the previous one.
+    for batch in candidates.chunks(BATCH_MEMBERS) {
+        let scores = match found.visible().map(|visible| visible.kind) {
+            Some(Kind::Set) => {
+                let found =
+                    set::are_members(&mut Collection::from_read(store, key, Kind::Set, found)?, batch).await?;
+                found.into_iter().map(|is_member| is_member.then_some(1.0)).collect()
+            }
+            _ => SortedSet::from_read(store, key, found)?.scores(batch).await?,
+        };
+        members.extend(
+            batch.iter().zip(scores).filter_map(|(member, score)| Some((member.clone(), nan_to_zero(score?)))),
+        );
     }
+    Ok(members)
 }
 
 impl SetOperation {
@@ -39,7 +69,7 @@ impl SetOperation {
     }
 }
 
-/// Reads the input sets. Returns each with the index of its key, in the order in which to combine them. As in Redis, a union or
+/// Reads the input sets. Returns each with its length and the index of its key, in the order in which to combine them. As in Redis, a union or
 /// intersection starts with the smallest set. The order matters, because floating-point addition is not associative.
 ///
 /// To bound memory use, read results are kept only until their total size exceeds the maximum reply size. Later results are `None`,
@@ -48,7 +78,7 @@ async fn read_inputs(
     store: &Store<'_>,
     keys: &[Bytes],
     operation: SetOperation,
-) -> Result<Vec<(usize, Option<ReadResult>)>, CommandError> {
+) -> Result<Vec<(u64, usize, Option<ReadResult>)>, CommandError> {
     let bytes_max = store.limits().connection_reply_bytes_max;
     let (mut sets, mut bytes) = (Vec::with_capacity(keys.len()), 0);
     read_each(store, keys.iter(), |key_index, found| {
@@ -62,7 +92,14 @@ async fn read_inputs(
     .await?;
     let by_length = operation != SetOperation::Difference;
     sets.sort_unstable_by_key(|(length, key_index, _)| (by_length.then_some(*length), *key_index));
-    Ok(sets.into_iter().map(|(_, key_index, found)| (key_index, found)).collect())
+    Ok(sets)
+}
+
+/// Returns the members in a fixed order, because a transaction that is executed again must read the same pages.
+fn sorted_names(members: &HashMap<Bytes, f64>) -> Vec<Bytes> {
+    let mut names = Vec::from_iter(members.keys().cloned());
+    names.sort_unstable();
+    names
 }
 
 /// Returns the intersection, union or difference of several sets, with aggregated scores.
@@ -74,13 +111,20 @@ async fn combine(
     operation: SetOperation,
 ) -> Result<HashMap<Bytes, f64>, CommandError> {
     let mut result: HashMap<Bytes, f64> = HashMap::new();
-    for (position, (key_index, found)) in read_inputs(store, keys, operation).await?.into_iter().enumerate() {
+    for (position, (length, key_index, found)) in
+        read_inputs(store, keys, operation).await?.into_iter().enumerate()
+    {
         let (key, weight) = (&keys[key_index], weights[key_index]);
         let found = match found {
             Some(found) => found,
             None => store.read(key).await?,
         };
-        let members = input_members(store, key, &found).await?.into_iter();
+        let needs_all =
+            position == 0 || operation == SetOperation::Union || length < result.len() as u64 * LOOKUP_MEMBERS;
+        let members = match needs_all {
+            true => input_members(store, key, &found).await?.into_iter(),
+            false => look_up(store, key, &found, sorted_names(&result)).await?.into_iter(),
+        };
         let weighted = |score: f64| match operation {
             _ if matches!(aggregate, Aggregate::Count) => weight,
             // As in Redis, an intersection keeps a NaN product (0 × infinity) of any set but the first. Adding the NaN then

@@ -3,6 +3,7 @@
 //! A command opens a [`SortedSet`], which reads its contents on demand. Changes stay in memory until the command calls `save`.
 
 use super::lists::{self, MultiPop};
+use super::long_reply::LongReply;
 use super::sets::{self, CollectionScan};
 use crate::keyspace::Store;
 use crate::protocol::error::CommandError;
@@ -283,8 +284,7 @@ impl RangeQuery {
         })
     }
 
-    async fn select(&self, set: &mut SortedSet<'_>, start: &Bytes, end: &Bytes) -> Result<Members, CommandError> {
-        let ranks = self.rank_range(set, start, end).await?;
+    async fn select(&self, set: &mut SortedSet<'_>, ranks: Range<u64>) -> Result<Members, CommandError> {
         let mut members = set.slice(ranks).await?;
         if self.reverse {
             members.reverse();
@@ -302,8 +302,12 @@ pub(crate) async fn zrange(
 ) -> Result<Reply, CommandError> {
     let query = RangeQuery::parse(by, reverse, &arguments[4..])?;
     let mut set = SortedSet::open(store, &arguments[1]).await?;
-    let members = query.select(&mut set, &arguments[2], &arguments[3]).await?;
-    Ok(members_reply(members, query.with_scores))
+    let (mut ranks, mut reply) =
+        (query.rank_range(&mut set, &arguments[2], &arguments[3]).await?, LongReply::new(store));
+    while let Some(part) = reply.next_part(&mut ranks, query.reverse) {
+        reply.push(members_reply(query.select(&mut set, part).await?, query.with_scores))?;
+    }
+    reply.finish(members_reply(query.select(&mut set, ranks).await?, query.with_scores))
 }
 
 /// `ZRANGESTORE destination source start stop …`
@@ -314,7 +318,8 @@ pub(crate) async fn zrangestore(store: &Store<'_>, arguments: &[Bytes]) -> Resul
         return Err(CommandError::Syntax);
     }
     let mut set = SortedSet::open(store, &arguments[2]).await?;
-    let members = query.select(&mut set, &arguments[3], &arguments[4]).await?;
+    let ranks = query.rank_range(&mut set, &arguments[3], &arguments[4]).await?;
+    let members = query.select(&mut set, ranks).await?;
     store_members(store, &arguments[1], members).await
 }
 

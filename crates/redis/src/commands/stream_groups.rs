@@ -121,10 +121,10 @@ async fn redeliver_pending(
     let Some(from) = after.next() else { return Ok(Vec::new()) };
     let mut owned = Vec::new();
     let visit = |id, pending: Pending| {
-        owned.extend((pending.consumer == *consumer).then_some((id, pending)));
+        owned.push((id, pending));
         (owned.len() as u64) < count
     };
-    stream.visit_pending(group, from, visit).await?;
+    stream.visit_pending_of(group, consumer, from..=EntryId::MAX, visit).await?;
     let ids: Vec<EntryId> = owned.iter().map(|(id, _)| *id).collect();
     let (entries, mut replies) = (stream.find(&ids).await?, Vec::with_capacity(ids.len()));
     for ((id, mut pending), entry) in owned.into_iter().zip(entries) {
@@ -263,11 +263,11 @@ pub(crate) async fn xgroup(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
 /// Deletes a consumer and its pending entries, and returns the number of those entries.
 async fn delete_consumer(stream: &mut Stream<'_>, group: usize, consumer: &Bytes) -> Result<usize, CommandError> {
     let mut owned = Vec::new();
-    let visit = |id, pending: Pending| {
-        owned.extend((pending.consumer == *consumer).then_some(id));
+    let visit = |id, _| {
+        owned.push(id);
         true // Continue to the end.
     };
-    stream.visit_pending(group, EntryId::MIN, visit).await?;
+    stream.visit_pending_of(group, consumer, EntryId::MIN..=EntryId::MAX, visit).await?;
     for &id in &owned {
         // `None` removes the pending entry.
         stream.set_pending(group, id, None).await?;
@@ -387,9 +387,7 @@ pub(crate) async fn xpending(store: &Store<'_>, arguments: &[Bytes]) -> Result<R
             let visit = |id: EntryId, pending: Pending| {
                 let idle = now_ms.saturating_sub(pending.delivered_ms);
                 let is_released = pending.consumer.is_empty() && pending.delivered_ms == 0;
-                let is_match =
-                    consumer.iter().all(|consumer| pending.consumer == *consumer) && idle >= min_idle_ms;
-                if is_match && id <= end && replies.len() < count {
+                if idle >= min_idle_ms && id <= end && replies.len() < count {
                     replies.push(Reply::Array(vec![
                         Reply::Text(id.to_string()),
                         Reply::Bulk(pending.consumer),
@@ -399,7 +397,10 @@ pub(crate) async fn xpending(store: &Store<'_>, arguments: &[Bytes]) -> Result<R
                 }
                 id < end && replies.len() < count
             };
-            stream.visit_pending(group, start, visit).await?;
+            match consumer.first() {
+                Some(consumer) => stream.visit_pending_of(group, consumer, start..=end, visit).await?,
+                None => stream.visit_pending(group, start, visit).await?,
+            }
             Ok(Reply::Array(replies))
         }
         _ => Err(CommandError::Syntax),

@@ -2,6 +2,7 @@
 //!
 //! `arguments` always starts with the command name. A stream's `head` is its metadata, such as the last ID that was added.
 
+use super::long_reply::LongReply;
 use crate::keyspace::Store;
 use crate::protocol::error::{CommandError, excerpt};
 use crate::protocol::parse::{integer, parse_timeout_ms};
@@ -126,11 +127,17 @@ pub(crate) async fn xrange(store: &Store<'_>, arguments: &[Bytes], reverse: bool
     } else {
         indexes.end = indexes.start + count;
     }
-    let mut entries: Vec<Reply> = stream.entries(indexes).await?.iter().map(Entry::reply).collect();
-    if reverse {
-        entries.reverse();
+    let build = |mut entries: Vec<Entry>| {
+        if reverse {
+            entries.reverse();
+        }
+        Reply::Array(entries.iter().map(Entry::reply).collect())
+    };
+    let mut reply = LongReply::new(store);
+    while let Some(part) = reply.next_part(&mut indexes, reverse) {
+        reply.push(build(stream.entries(part).await?))?;
     }
-    Ok(Reply::Array(entries))
+    reply.finish(build(stream.entries(indexes).await?))
 }
 
 /// The parsed arguments of XREAD and XREADGROUP.

@@ -96,6 +96,15 @@ pub(crate) enum CommandError {
         /// The limit.
         bytes_max: usize,
     },
+    /// The elements of a reply would take too much memory, although their contents are within its limit.
+    #[error(
+        "ERR reply too large to assemble: it has too many elements (limit {bytes_max} bytes of memory, with up to 64 bytes of \
+         overhead for each); nothing was written. Request less data at a time"
+    )]
+    TooManyElements {
+        /// The limit.
+        bytes_max: usize,
+    },
     /// A command would have to hold too much stored data in memory, although it does not return that data.
     #[error(
         "ERR the command reads too much data (limit {bytes_max} bytes); nothing was written. Process the data in \
@@ -164,6 +173,26 @@ impl CommandError {
                 | RequestError::NoRing => ProgramFailure::Final,
             },
             _ => ProgramFailure::Final,
+        }
+    }
+
+    /// Checks the size of the elements that a command has collected so far, and the memory that they take in addition.
+    pub(crate) fn check_elements(bytes: usize, overhead_bytes: usize, bytes_max: usize) -> Result<(), Self> {
+        // Up to a 32nd of the limit is free, so that a reply of large elements can reach it.
+        match bytes.saturating_add(overhead_bytes.saturating_sub(bytes_max / 32)) {
+            _ if bytes > bytes_max => Err(Self::ReplyTooLarge { bytes_max }),
+            memory if memory > bytes_max => Err(Self::TooManyElements { bytes_max }),
+            _ => Ok(()),
+        }
+    }
+
+    /// Corrects an error about a reply, for elements that the command only reads.
+    pub(crate) fn without_reply(self) -> Self {
+        match self {
+            Self::ReplyTooLarge { bytes_max } | Self::TooManyElements { bytes_max } => {
+                Self::ReadTooLarge { bytes_max }
+            }
+            other => other,
         }
     }
 

@@ -349,20 +349,26 @@ impl<'a> Hash<'a> {
     /// Returns all unexpired fields with their expiry times. Fails if they exceed the maximum reply size.
     pub(crate) async fn entries_with_expiry(&mut self) -> Result<Vec<EntryWithExpiry>, CommandError> {
         let (mut all, mut bytes, mut from) = (Vec::new(), 0, 0);
-        while from < self.collection.len() {
-            let batch = self.collection.first_entries(FIELDS, from..from + BATCH_FIELDS).await?;
-            from += batch.len() as u64;
-            let batch = self.attach_expiry(batch).await?;
-            bytes += batch
-                .iter()
-                .map(|(entry, _)| entry.key.len() + entry.value.len() + size_of::<Entry>())
-                .sum::<usize>();
-            if bytes > self.reply_bytes_max {
-                return Err(CommandError::ReplyTooLarge { bytes_max: self.reply_bytes_max });
-            }
+        while let Some(batch) = self.next_entries(&mut from, BATCH_FIELDS).await? {
+            bytes += batch.iter().map(|(entry, _)| entry.bytes()).sum::<usize>();
             all.extend(batch);
+            CommandError::check_elements(bytes, all.len() * size_of::<Entry>(), self.reply_bytes_max)?;
         }
         Ok(all)
+    }
+
+    /// Reads up to `count` stored fields from the index `from` on, and advances it. Returns the unexpired ones, or `None` at the end.
+    pub(crate) async fn next_entries(
+        &mut self,
+        from: &mut u64,
+        count: u64,
+    ) -> Result<Option<Vec<EntryWithExpiry>>, CommandError> {
+        if *from >= self.collection.len() {
+            return Ok(None);
+        }
+        let batch = self.collection.first_entries(FIELDS, *from..*from + count).await?;
+        *from += batch.len() as u64;
+        self.attach_expiry(batch).await.map(Some)
     }
 
     /// Adds the expiry times to a run of consecutive stored fields, and drops the expired ones.
@@ -517,13 +523,6 @@ pub(crate) async fn values(
     fields: &[Bytes],
 ) -> Result<Vec<Option<Bytes>>, CommandError> {
     Hash::from_read(store, key, found).await?.values(&hash_prefixed_keys(fields)).await
-}
-
-/// Returns all fields of a hash.
-pub(crate) async fn fields(store: &Store<'_>, key: &Bytes) -> Result<Vec<Field>, CommandError> {
-    let mut hash = Hash::open(store, key).await?;
-    let entries = hash.entries().await?;
-    Ok(hash.sort_for_reply(entries, |entry| &entry.key).await?.into_iter().map(decode_field).collect())
 }
 
 /// Returns all fields of a hash with their expiry times.

@@ -57,7 +57,11 @@ pub(crate) async fn members(
     key: &Bytes,
     found: &ReadResult,
 ) -> Result<Vec<Bytes>, CommandError> {
-    let mut set = Collection::from_read(store, key, Kind::Set, found)?;
+    members_of(&mut Collection::from_read(store, key, Kind::Set, found)?).await
+}
+
+/// Returns all members of an open set.
+pub(crate) async fn members_of(set: &mut Collection<'_>) -> Result<Vec<Bytes>, CommandError> {
     let entries = set.entries(MEMBER_TREE, 0..u64::MAX).await?;
     let mut members: Vec<Bytes> = entries.iter().map(|entry| name_of(&entry.key)).collect();
     // The entries are in hash order. For readability, sort a set that is small enough to fit into one tree node.

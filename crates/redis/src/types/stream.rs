@@ -23,7 +23,7 @@ use dynamo::object::Kind;
 use dynamo::ring::DATA_LEVEL_4;
 use prost::Message;
 use std::mem::take;
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 
 /// The index of the tree of entries. The two trees of each group follow it.
 const ENTRIES: usize = 0;
@@ -289,6 +289,29 @@ impl<'a> Stream<'a> {
         let visit = |_, stored| decode_pending(stored).map(|(id, pending)| visit(id, pending));
         let backwards = false;
         self.collection.search(tree, start..u64::MAX, backwards, visit).await
+    }
+
+    /// Like [`visit_pending`](Self::visit_pending), for the entries of one consumer. They are not indexed, so the search passes over
+    /// those of the others, but it ends once it has found as many as the consumer has.
+    pub(crate) async fn visit_pending_of(
+        &mut self,
+        group: usize,
+        consumer: &Bytes,
+        ids: RangeInclusive<EntryId>,
+        mut visit: impl FnMut(EntryId, Pending) -> bool + Send,
+    ) -> Result<(), CommandError> {
+        // Released entries have the empty name, and no consumer that counts them.
+        let uncounted = if consumer.is_empty() { u64::MAX } else { 0 };
+        let mut left = self.consumer(group, consumer).await?.map_or(0, |found| found.pending).max(uncounted);
+        if left == 0 {
+            return Ok(());
+        }
+        let visit_own = |id, pending: Pending| {
+            let is_own = pending.consumer == *consumer;
+            left -= u64::from(is_own);
+            ids.contains(&id) && (!is_own || visit(id, pending)) && left > 0
+        };
+        self.visit_pending(group, *ids.start(), visit_own).await
     }
 
     /// Returns a group's pending entry at an index.

@@ -158,6 +158,7 @@ impl Coordinator {
             incarnation: Bytes::new(),
             database: filter.database.map(|database| database.number().into()),
             slots: filter.slots.iter().copied().map(u32::from).collect(),
+            omits_contents: filter.omits_contents,
         };
         let page = sync::fetch_page(&self.cluster.peers, member, request).await;
         let mut page = page.map_err(|error| ReplicaFailure {

@@ -13,6 +13,7 @@ use annulus_proto::uuid_bytes;
 use annulus_proto::v1::{PageReply, PageRequest};
 use annulus_store::database::{Database, ScanFilter};
 use bytes::Bytes;
+use dynamo::object::Object;
 use dynamo::preference::MemberIndex;
 use dynamo::token::{SLOTS, Token, slot_tokens};
 use std::ops::ControlFlow;
@@ -25,6 +26,10 @@ const PAGE_ITEMS_MAX: u32 = 16 << 10;
 const SKIPPED_ITEMS_MAX: usize = 4096;
 /// Maximum total size of their objects.
 const SKIPPED_BYTES_MAX: usize = 4 << 20;
+/// A page ends once this many bytes of contents have been omitted, because they had to be read all the same.
+const OMITTED_BYTES_MAX: usize = 16 << 20;
+/// Smaller objects are not worth decoding in order to omit their contents.
+const WHOLE_OBJECT_BYTES_MAX: usize = 256;
 /// How long to wait for in-flight transactions to be decided.
 const DECIDE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -81,7 +86,11 @@ pub async fn serve_page(ring: &RingState, replica: &Replica, request: PageReques
     let range = ScanRange { after, ..ScanRange::tokens(request.first_token, request.last_token) };
     let items_max = request.items_max.clamp(1, PAGE_ITEMS_MAX) as usize;
     let slots = request.slots.iter().copied().flat_map(u16::try_from).filter(|&slot| slot < SLOTS).collect();
-    let filter = ScanFilter { database: request.database.and_then(Database::from_number), slots };
+    let filter = ScanFilter {
+        database: request.database.and_then(Database::from_number),
+        slots,
+        omits_contents: request.omits_contents,
+    };
     let read = move |engine: &dyn Engine| {
         let mut packer = Packer::new(request.bytes_max.into());
         let more = fill_page(engine, &range, &filter, |storage_key, object| {
@@ -128,7 +137,16 @@ fn fill_page(
     filter: &ScanFilter,
     mut add: impl FnMut(&[u8], &[u8]) -> bool,
 ) -> Result<bool, EngineError> {
-    let (mut skipped_items, mut skipped_bytes, mut is_full, mut more) = (0, 0, false, false);
+    let (mut skipped_items, mut skipped_bytes, mut omitted_bytes, mut is_full, mut more) = (0, 0, 0, false, false);
+    let mut add = |storage_key: &[u8], object: &[u8]| {
+        let is_large = filter.omits_contents && object.len() > WHOLE_OBJECT_BYTES_MAX;
+        // An object that cannot be decoded stays whole, so that the reader reports it.
+        let decoded = is_large.then(|| Object::decode(Bytes::copy_from_slice(object)).ok()).flatten();
+        let shortened = decoded.map(|object| object.without_contents().encode());
+        let sent = shortened.as_deref().unwrap_or(object);
+        omitted_bytes += object.len().saturating_sub(sent.len());
+        add(storage_key, sent) || omitted_bytes >= OMITTED_BYTES_MAX
+    };
     for part in parts_in_slots(range, &filter.slots) {
         engine.visit(Keyspace::Data, &part, &mut |storage_key, object| {
             if is_full {

@@ -207,10 +207,15 @@ fn report_partial_effect(commands: &mut [Command]) {
         return;
     }
     for error in commands.iter_mut().filter_map(|command| command.outcome.as_mut()?.as_mut().err()) {
-        use CommandError::{Aborted, MemoryLimit, NeedsMemory, ReplyTooLarge, Request};
+        use CommandError::{Aborted, MemoryLimit, NeedsMemory, ReplyTooLarge, Request, TooManyElements};
         if matches!(
             error,
-            Request(_) | Aborted(_) | MemoryLimit { .. } | NeedsMemory { .. } | ReplyTooLarge { .. }
+            Request(_)
+                | Aborted(_)
+                | MemoryLimit { .. }
+                | NeedsMemory { .. }
+                | ReplyTooLarge { .. }
+                | TooManyElements { .. }
         ) {
             *error = CommandError::Other(error.text_for_part());
         }

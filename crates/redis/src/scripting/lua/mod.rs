@@ -135,7 +135,10 @@ pub(crate) fn eval(
     // Discard the writes of a script that has exceeded a limit. `reusable` is `false` if that was the time or memory limit. As in
     // Redis, the writes are kept if the script fails with an ordinary error.
     match &outcome {
-        Err(error) if !reusable || matches!(error, CommandError::ReplyTooLarge { .. }) => {
+        Err(error)
+            if !reusable
+                || matches!(error, CommandError::ReplyTooLarge { .. } | CommandError::TooManyElements { .. }) =>
+        {
             store.abort(error.to_string());
         }
         _ => {}

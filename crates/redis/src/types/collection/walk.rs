@@ -108,9 +108,9 @@ impl Collection<'_> {
         let bytes_max = self.store.limits().connection_reply_bytes_max;
         let (mut entries, mut bytes) = (Vec::new(), 0);
         let add = |_, entry: Entry| {
-            bytes += entry.bytes() + size_of::<Entry>();
+            bytes += entry.bytes();
             entries.push(entry);
-            if bytes > bytes_max { Err(CommandError::ReplyTooLarge { bytes_max }) } else { Ok(true) }
+            CommandError::check_elements(bytes, size_of_val(&entries[..]), bytes_max).map(|()| true)
         };
         let backwards = false;
         self.walk(tree, range, backwards, add).await?;

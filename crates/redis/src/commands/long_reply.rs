@@ -1,0 +1,77 @@
+//! Builds a reply of very many elements in parts. Until it is encoded, a small element takes ten times its size in memory.
+
+use crate::keyspace::Store;
+use crate::protocol::error::CommandError;
+use crate::protocol::reply::{Protocol, Reply};
+use bytes::Bytes;
+use std::ops::Range;
+
+/// The number of elements in a part.
+pub(super) const PART_ELEMENTS: u64 = 1 << 14;
+/// The room for the first line of the reply: its type and its length.
+const HEADER_BYTES_MAX: usize = 24;
+
+/// An array, a set or a map, which arrives in parts of the same type.
+pub(super) struct LongReply {
+    protocol: Protocol,
+    bytes_max: usize,
+    /// False in a program, which may pass the reply to a script.
+    pub(super) may_divide: bool,
+    /// The room for the header and the elements of all parts so far, or empty.
+    encoded: Vec<u8>,
+    length: u64,
+}
+
+impl LongReply {
+    pub(super) fn new(store: &Store<'_>) -> Self {
+        let (protocol, bytes_max) = (store.scope.protocol, store.limits().connection_reply_bytes_max);
+        Self { protocol, bytes_max, may_divide: !store.is_program(), encoded: Vec::new(), length: 0 }
+    }
+
+    /// Removes and returns the indexes of the next part, unless that is the last. With `backwards`, they are the highest.
+    pub(super) fn next_part(&self, indexes: &mut Range<u64>, backwards: bool) -> Option<Range<u64>> {
+        (self.may_divide && indexes.end.saturating_sub(indexes.start) > PART_ELEMENTS).then(|| {
+            let part;
+            (part, *indexes) = match backwards {
+                true => (indexes.end - PART_ELEMENTS..indexes.end, indexes.start..indexes.end - PART_ELEMENTS),
+                false => {
+                    (indexes.start..indexes.start + PART_ELEMENTS, indexes.start + PART_ELEMENTS..indexes.end)
+                }
+            };
+            part
+        })
+    }
+
+    /// Adds a part that is not the last. Returns the byte that denotes its type.
+    pub(super) fn push(&mut self, part: Reply) -> Result<u8, CommandError> {
+        let too_large = CommandError::ReplyTooLarge { bytes_max: self.bytes_max };
+        if self.encoded.len() + part.bytes() > self.bytes_max {
+            return Err(too_large);
+        }
+        let encoded = part.encoded(self.protocol);
+        let header = encoded.split_inclusive(|byte| *byte == b'\n').next().unwrap_or_default();
+        self.length += header
+            .iter()
+            .filter(|byte| byte.is_ascii_digit())
+            .fold(0, |all, digit| all * 10 + u64::from(digit - b'0'));
+        self.encoded.resize(self.encoded.len().max(HEADER_BYTES_MAX), 0);
+        self.encoded.extend_from_slice(&encoded[header.len()..]);
+        header
+            .first()
+            .copied()
+            .filter(|_| self.encoded.len() - HEADER_BYTES_MAX <= self.bytes_max)
+            .ok_or(too_large)
+    }
+
+    /// Adds the last part, and returns the whole reply.
+    pub(super) fn finish(mut self, last: Reply) -> Result<Reply, CommandError> {
+        if self.encoded.is_empty() {
+            return Ok(last);
+        }
+        let header = format!("{}{}\r\n", char::from(self.push(last)?), self.length);
+        let start = HEADER_BYTES_MAX - header.len();
+        self.encoded[start..HEADER_BYTES_MAX].copy_from_slice(header.as_bytes());
+        self.encoded.shrink_to_fit();
+        Ok(Reply::Encoded(Bytes::from(self.encoded).slice(start..)))
+    }
+}
