@@ -50,6 +50,7 @@ enum Command {
 
 fn main() -> anyhow::Result<()> {
     annulus_version::init(annulus_version::source_commit!());
+    check_free_space()?;
     let arguments = Arguments::parse();
     let filter = std::env::var("RUST_LOG").ok().and_then(|filter| log_filter::parse(&filter).ok());
     let use_color = std::io::IsTerminal::is_terminal(&std::io::stderr());
@@ -71,6 +72,18 @@ fn main() -> anyhow::Result<()> {
         Command::ExportRdb(arguments) => backup::exit(runtime.block_on(arguments.run())),
         Command::Backups(arguments) => backup::exit(runtime.block_on(arguments.run())),
     }
+}
+
+/// Fails if the working directory has less free space than `ANNULUS_CHECK_FREE_MIB`. The operator sets that variable to check a new
+/// volume. It is not a flag, because `spec.image` may be an earlier release.
+#[allow(clippy::useless_conversion, reason = "block counts have 32 bits on macOS")]
+fn check_free_space() -> anyhow::Result<()> {
+    let Ok(needed) = std::env::var("ANNULUS_CHECK_FREE_MIB") else { return Ok(()) };
+    let needed: u64 = needed.parse().context("parsing ANNULUS_CHECK_FREE_MIB")?;
+    let disk = nix::sys::statvfs::statvfs(".").context("reading the free space")?;
+    let free = (u64::from(disk.blocks_available()) * disk.fragment_size()) >> 20;
+    anyhow::ensure!(free >= needed, "its file system has {free} MiB free, but a node needs {needed} MiB");
+    Ok(())
 }
 
 /// Logs at level INFO, except for the lsm-tree crate, which at that level logs each tree that it opens or compacts.

@@ -46,7 +46,7 @@ pub use inputs::{
     ServingNode, StoredRing, Volume, VolumeCheck, Workload,
 };
 pub use loss::{LastBackup, Loss};
-pub use migration::{next_spread, places_to_avoid};
+pub use migration::{free_bytes_needed, next_spread, next_to_replace, places_to_avoid};
 pub use processes::{Process, Processes};
 pub use proof::{Proof, prove_removable};
 pub use reason::{GIVE_UP_ANNOTATION, Reason, TRUST_RINGS_ANNOTATION, rebind_command};

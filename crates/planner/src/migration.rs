@@ -14,7 +14,7 @@ use super::hand_off::{self, Room};
 use super::replace::{is_leaving, replacement};
 use super::spread::{self, Crowded, Places, Spread};
 use super::{
-    Action, Desired, Migration, Observed, Pod, Reason, Volume, VolumeCheck, Workload, displaced, rollout,
+    Action, Desired, Migration, Observed, Pod, Reason, Volume, VolumeCheck, Workload, capacity, displaced, rollout,
 };
 use dynamo::ring::{Member, MemberState, Ring};
 use order::{
@@ -42,6 +42,20 @@ pub fn places_to_avoid(desired: &Desired, observed: &Observed) -> Crowded {
         crowded.hosts.extend(hand_off::temporary_host(desired, observed).cloned());
     }
     crowded
+}
+
+/// Returns the pod whose volume is replaced next.
+#[must_use]
+pub fn next_to_replace<'a>(desired: &'a Desired, observed: &'a Observed) -> Option<&'a Pod> {
+    next_volume(desired, observed, observed.ring()?).map(|(_, pod)| pod)
+}
+
+/// Returns how much free space a new volume needs: enough for the largest node, but no more than an empty file system of its size has.
+#[must_use]
+pub fn free_bytes_needed(observed: &Observed) -> u64 {
+    let disks = observed.pods.iter().filter_map(|pod| observed.disk_use(pod));
+    let data_bytes = disks.map(|disk| disk.live_bytes.min(disk.used_bytes)).max().unwrap_or(0);
+    capacity::volume_bytes_for(data_bytes).min(u64::try_from(observed.migration.bytes).unwrap_or(u64::MAX)) / 4 * 3
 }
 
 /// Returns what the status must record after `action`.

@@ -9,21 +9,13 @@ use kube::api::{DeleteParams, PostParams};
 impl ActionExecutor<'_> {
     /// Creates the Job that checks whether a new volume can be provisioned.
     pub(super) async fn start_volume_check(&self) -> Result<(), ApplyError> {
-        let Some(name) = self.snapshot.storage.check_job.clone() else { return Ok(()) };
+        let Some(successor) = &self.snapshot.volume_check else { return Ok(()) };
         let limit_ranges = observe::limit_ranges(self.client, self.cluster).await;
         let limit_ranges = limit_ranges
             .map_err(|error| ApplyError::Read { target: error.target.to_owned(), source: error.source })?;
-        let is_moving = observe::is_moving(self.cluster, &self.snapshot.observed.migration);
-        let (target, size) = (format!("Job {name}"), self.snapshot.new_volume_size());
-        let job = build::volume_check(
-            self.cluster,
-            &self.desired_objects.stateful_set,
-            name,
-            size.as_ref(),
-            is_moving,
-            &observe::places_to_avoid(self.cluster, &self.snapshot.observed),
-            &limit_ranges,
-        );
+        let (set, size) = (&self.desired_objects.stateful_set, self.snapshot.new_volume_size());
+        let job = build::volume_check(self.cluster, set, successor, size.as_ref(), &limit_ranges);
+        let target = format!("Job {}", job.name_any());
         create_or_replace(&self.api(), &job).await.map_err(|source| ApplyError::Write { target, source })
     }
 

@@ -1,20 +1,20 @@
-//! Builds the Job that checks whether a node could get a new volume. Its pod mounts an ephemeral volume, and exits. Kubernetes deletes
-//! that volume with the pod.
+//! Builds the Job that checks whether a node could start on a new volume. Kubernetes deletes the temporary volume of its pod with the pod.
 
 use super::claim_template::claim_template;
 use super::guest::GUEST_OF_LABEL;
 use super::resources::job_resources;
 use super::stateful_set::mount;
-use super::{CLUSTER_UID_LABEL, hex, metadata, selector};
+use super::{CLUSTER_UID_LABEL, HOST_LABEL, hex, metadata, selector};
 use crate::crd::KeyValueCluster;
 use annulus_planner::Crowded;
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::batch::v1::{Job, JobSpec};
 use k8s_openapi::api::core::v1::{
-    Affinity, Container, EphemeralVolumeSource, LimitRange, NodeSelectorRequirement, NodeSelectorTerm,
-    PersistentVolumeClaimTemplate, PodSpec, Volume,
+    Affinity, Container, EnvVar, EphemeralVolumeSource, LimitRange, NodeSelectorRequirement, NodeSelectorTerm,
+    PersistentVolumeClaimTemplate, PodAffinityTerm, PodSpec, Volume, WeightedPodAffinityTerm,
 };
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, LabelSelectorRequirement};
 use kube::ResourceExt;
 use sha2::{Digest, Sha256};
 
@@ -23,34 +23,55 @@ pub const VOLUME_CHECK_LABEL: &str = "annulus.dev/volume-check";
 /// A check that cannot succeed is reported, and keeps trying.
 const RETRIES: i32 = 10_000;
 
-/// Returns the Job's name, which changes with the spec, the UIDs of the PVCs that are still to be replaced, and the places to avoid.
+/// What the check must prove about the next new volume.
+#[derive(Clone, Debug)]
+pub struct Successor {
+    /// UIDs of the PVCs that are still to be replaced.
+    pub old_claims: Vec<String>,
+    /// The pod that gets the volume.
+    pub pod: Option<String>,
+    /// Whether that pod cannot stay on its host.
+    pub is_moving: bool,
+    /// The places to avoid.
+    pub crowded: Crowded,
+    /// The pods on the crowded hosts.
+    pub crowding_pods: Vec<String>,
+    /// Where the volume comes from.
+    pub volume: NewVolume,
+}
+
+/// Where a new volume comes from.
+#[derive(Clone, Debug)]
+pub enum NewVolume {
+    /// It is provisioned on demand.
+    Provisioned {
+        /// The free space that it must have.
+        free_bytes: u64,
+    },
+    /// An administrator has prepared volumes in these places.
+    Available(Vec<NodeSelectorTerm>),
+}
+
+/// Returns the Job's name. Each replacement, each edit and each change of the possible places gets a check of its own.
 #[must_use]
-pub fn volume_check_name<'a>(
-    cluster: &KeyValueCluster,
-    claim_uids: impl Iterator<Item = &'a String>,
-    crowded: &Crowded,
-) -> String {
-    let seed = format!(
-        "{:?} {:?} {:?} {crowded:?}",
-        cluster.uid(),
-        cluster.metadata.generation,
-        claim_uids.collect::<Vec<_>>()
-    );
+pub fn volume_check_name(cluster: &KeyValueCluster, successor: &Successor) -> String {
+    let Successor { old_claims, is_moving, crowded, volume, .. } = successor;
+    let places = if let NewVolume::Available(places) = volume { &places[..] } else { &[] };
+    let (uid, generation) = (cluster.uid(), cluster.metadata.generation);
+    let seed = format!("{uid:?} {generation:?} {old_claims:?} {is_moving} {crowded:?} {places:?}");
     format!("{}-check-{}", cluster.name_any(), hex(&Sha256::digest(seed)[..4]))
 }
 
 /// Builds the Job from the nodes' pod template.
 ///
-/// If the node `is_moving` to another host, the pod needs room and satisfies the pod affinities as that node will. Otherwise the node may
+/// If the node is moving to another host, the pod needs room and satisfies the pod affinities as that node will. Otherwise the node may
 /// return to the place that it still occupies, so the pod has the resources of a Job, and only the node affinity.
 #[must_use]
 pub fn volume_check(
     cluster: &KeyValueCluster,
     stateful_set: &StatefulSet,
-    name: String,
+    successor: &Successor,
     size: Option<&Quantity>,
-    is_moving: bool,
-    crowded: &Crowded,
     limit_ranges: &[LimitRange],
 ) -> Job {
     let mut template = stateful_set.spec.as_ref().map(|spec| spec.template.clone()).unwrap_or_default();
@@ -60,35 +81,39 @@ pub fn volume_check(
     labels.insert(GUEST_OF_LABEL.to_owned(), cluster_name);
     let pod = template.spec.take().unwrap_or_default();
     let node = pod.containers.first().cloned().unwrap_or_default();
-    let container = Container {
+    let mut container = Container {
         name: node.name,
         image: node.image,
         image_pull_policy: node.image_pull_policy,
         command: node.command,
         args: Some(vec!["--version".to_owned()]),
         security_context: node.security_context,
-        resources: if is_moving { node.resources } else { Some(job_resources(cluster, limit_ranges)) },
-        volume_mounts: Some(vec![mount("data", "/data", false)]),
+        resources: if successor.is_moving { node.resources } else { Some(job_resources(cluster, limit_ranges)) },
+        termination_message_policy: node.termination_message_policy,
         ..Container::default()
     };
-    let claim = PersistentVolumeClaimTemplate {
-        metadata: None,
-        spec: claim_template(cluster, size).spec.unwrap_or_default(),
-    };
-    let ephemeral = Some(EphemeralVolumeSource { volume_claim_template: Some(claim) });
-    let node_affinity =
-        |affinity: Affinity| Affinity { node_affinity: affinity.node_affinity, ..Affinity::default() };
-    let affinity = if is_moving { pod.affinity.clone() } else { pod.affinity.clone().map(node_affinity) };
+    let mut volumes = None;
+    if let NewVolume::Provisioned { free_bytes } = successor.volume {
+        let spec = claim_template(cluster, size).spec.unwrap_or_default();
+        let claim = Some(PersistentVolumeClaimTemplate { metadata: None, spec });
+        let ephemeral = Some(EphemeralVolumeSource { volume_claim_template: claim });
+        volumes = Some(vec![Volume { name: "data".to_owned(), ephemeral, ..Volume::default() }]);
+        container.volume_mounts = Some(vec![mount("data", "/data", false)]);
+        container.working_dir = Some("/data".to_owned());
+        // Images before version 0.10.0 ignore this variable.
+        let (name, value) = ("ANNULUS_CHECK_FREE_MIB".to_owned(), Some((free_bytes >> 20).to_string()));
+        container.env = Some(vec![EnvVar { name, value, value_from: None }]);
+    }
     template.spec = Some(PodSpec {
         containers: vec![container],
         init_containers: None,
-        volumes: Some(vec![Volume { name: "data".to_owned(), ephemeral, ..Volume::default() }]),
-        affinity: avoiding(cluster, crowded, affinity),
+        volumes,
+        affinity: Some(affinity(cluster, successor, pod.affinity.clone().unwrap_or_default())),
         topology_spread_constraints: None,
         restart_policy: Some("OnFailure".to_owned()),
         ..pod
     });
-    let mut metadata = metadata(cluster, name);
+    let mut metadata = metadata(cluster, volume_check_name(cluster, successor));
     let labels = [(VOLUME_CHECK_LABEL.to_owned(), "true".to_owned()), (CLUSTER_UID_LABEL.to_owned(), uid)];
     metadata.labels.get_or_insert_default().extend(labels);
     Job {
@@ -98,30 +123,55 @@ pub fn volume_check(
     }
 }
 
-/// Restricts an affinity to the hosts and zones that are not crowded.
-fn avoiding(cluster: &KeyValueCluster, crowded: &Crowded, affinity: Option<Affinity>) -> Option<Affinity> {
-    if *crowded == Crowded::default() {
-        return affinity;
+/// Restricts the nodes' affinity to the suitable places. Hosts are avoided by their pods, because Karpenter provisions no host for a pod
+/// that selects hosts by name.
+fn affinity(cluster: &KeyValueCluster, successor: &Successor, mut affinity: Affinity) -> Affinity {
+    if !successor.is_moving {
+        affinity = Affinity { node_affinity: affinity.node_affinity, ..Affinity::default() };
+        // The scheduler spreads the nodes, so this one most likely returns to its host.
+        if let Some(pod) = &successor.pod {
+            let term = WeightedPodAffinityTerm { weight: 100, pod_affinity_term: hosts_of(vec![pod.clone()]) };
+            let preferred = affinity.pod_affinity.get_or_insert_default();
+            preferred.preferred_during_scheduling_ignored_during_execution = Some(vec![term]);
+        }
     }
-    let mut affinity = affinity.unwrap_or_default();
+    if !successor.crowding_pods.is_empty() {
+        let avoided = affinity.pod_anti_affinity.get_or_insert_default();
+        let required = avoided.required_during_scheduling_ignored_during_execution.get_or_insert_default();
+        required.push(hosts_of(successor.crowding_pods.clone()));
+    }
+    if let Some(zones) = cluster.spec.zones.as_ref().filter(|_| !successor.crowded.zones.is_empty()) {
+        let (key, values) = (zones.topology_key.clone(), Some(successor.crowded.zones.iter().cloned().collect()));
+        let match_expressions = Some(vec![NodeSelectorRequirement { key, operator: "NotIn".to_owned(), values }]);
+        require_any(&mut affinity, &[NodeSelectorTerm { match_expressions, match_fields: None }]);
+    }
+    if let NewVolume::Available(places) = &successor.volume
+        && !places.contains(&NodeSelectorTerm::default())
+    {
+        require_any(&mut affinity, places);
+    }
+    affinity
+}
+
+fn hosts_of(pods: Vec<String>) -> PodAffinityTerm {
+    let (key, operator) = ("statefulset.kubernetes.io/pod-name".to_owned(), "In".to_owned());
+    let match_expressions = Some(vec![LabelSelectorRequirement { key, operator, values: Some(pods) }]);
+    let label_selector = Some(LabelSelector { match_expressions, match_labels: None });
+    PodAffinityTerm { label_selector, topology_key: HOST_LABEL.to_owned(), ..PodAffinityTerm::default() }
+}
+
+/// Also requires that the host matches one of `places`.
+fn require_any(affinity: &mut Affinity, places: &[NodeSelectorTerm]) {
     let required =
         &mut affinity.node_affinity.get_or_insert_default().required_during_scheduling_ignored_during_execution;
     let terms = &mut required.get_or_insert_default().node_selector_terms;
     terms.resize(terms.len().max(1), NodeSelectorTerm::default());
-    // A field can be compared with only one value.
-    let not = |key: &str, value: &String| NodeSelectorRequirement {
-        key: key.to_owned(),
-        operator: "NotIn".to_owned(),
-        values: Some(vec![value.clone()]),
+    let join = |first: &Option<Vec<NodeSelectorRequirement>>, second: &Option<Vec<_>>| {
+        Some(first.iter().chain(second).flatten().cloned().collect::<Vec<_>>()).filter(|all| !all.is_empty())
     };
-    let zone_label = cluster.spec.zones.as_ref().map_or("", |zones| &zones.topology_key);
-    for term in terms {
-        term.match_fields
-            .get_or_insert_default()
-            .extend(crowded.hosts.iter().map(|host| not("metadata.name", host)));
-        term.match_expressions
-            .get_or_insert_default()
-            .extend(crowded.zones.iter().map(|zone| not(zone_label, zone)));
-    }
-    Some(affinity)
+    let both = |(term, place): (&NodeSelectorTerm, &NodeSelectorTerm)| NodeSelectorTerm {
+        match_expressions: join(&term.match_expressions, &place.match_expressions),
+        match_fields: join(&term.match_fields, &place.match_fields),
+    };
+    *terms = terms.iter().flat_map(|term| places.iter().map(move |place| (term, place))).map(both).collect();
 }

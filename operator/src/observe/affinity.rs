@@ -29,7 +29,7 @@ fn matches(selector: Option<&NodeSelector>, name: &String, labels: &Labels) -> b
         .is_none_or(|selector| selector.node_selector_terms.iter().any(|term| matches_term(term, name, labels)))
 }
 
-fn volume_affinity(volume: &PersistentVolume) -> Option<&NodeSelector> {
+pub(super) fn volume_affinity(volume: &PersistentVolume) -> Option<&NodeSelector> {
     volume.spec.as_ref()?.node_affinity.as_ref()?.required.as_ref()
 }
 

@@ -8,9 +8,8 @@ mod check;
 use super::stable::StableObjects;
 use super::{ObserveError, misplaced, read_error};
 use crate::crd::{KeyValueCluster, StorageOrigin, StorageStatus, VolumeSettings};
-use crate::validate::validate;
 use crate::{build, quantity};
-use annulus_planner::{Crowded, Migration, Observed, Volume};
+use annulus_planner::{Migration, Observed, Volume};
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use k8s_openapi::api::storage::v1::StorageClass;
@@ -22,7 +21,7 @@ use std::collections::BTreeSet;
 
 const DEFAULT_CLASS_ANNOTATION: &str = "storageclass.kubernetes.io/is-default-class";
 
-/// Completes `observed.migration`, and returns the next `status.storage`.
+/// Completes `observed.migration`, and returns the next `status.storage`, and what the next check must prove.
 pub(super) async fn observe(
     client: &Client,
     cluster: &KeyValueCluster,
@@ -30,7 +29,7 @@ pub(super) async fn observe(
     stateful_set: Option<&StatefulSet>,
     claims: &[PersistentVolumeClaim],
     stable: &StableObjects,
-) -> Result<StorageStatus, ObserveError> {
+) -> Result<(StorageStatus, Option<build::Successor>), ObserveError> {
     observed.migration.misplaced = misplaced::misplaced(client, cluster, observed, claims, stable).await?;
     observed.migration.replaced = replaced(cluster, &observed.volumes, claims);
     observed.migration.is_growing = is_growing(client, cluster, &observed.volumes, claims).await?;
@@ -43,7 +42,7 @@ pub(super) async fn observe(
     let is_changing = status.changing_since.is_some() || is_moving || observed.volumes.iter().any(is_reused);
     // An invalid size is reported by `validate`.
     let Some(sizes) = Sizes::of(cluster).filter(|_| is_changing || status.check_job.is_some()) else {
-        return Ok(status);
+        return Ok((status, None));
     };
     let class = storage_classes(client).await?.map(|classes| TargetClass::of(cluster, classes));
     observed.migration.bytes = sizes.new;
@@ -52,9 +51,9 @@ pub(super) async fn observe(
             requested.storage_class_name != cluster.spec.storage.storage_class_name || !sizes.allow_new(&requested)
         });
     let up_to_date_set = stateful_set.filter(|_| !observed.migration.is_template_outdated);
-    let has_new_volume = class.as_ref().is_ok_and(|class| {
-        find_outdated(cluster, observed, stateful_set, claims, (&class.name, &sizes), &mut status)
-    });
+    if let Ok(class) = &class {
+        find_outdated(cluster, observed, stateful_set, claims, (&class.name, &sizes), &mut status);
+    }
     let migration = &observed.migration;
     let is_unfinished = class.is_err() || migration.is_template_outdated || !migration.outdated.is_empty();
     status.changing_since = status.changing_since.filter(|_| is_unfinished);
@@ -63,10 +62,12 @@ pub(super) async fn observe(
     let class = class.and_then(|class| {
         up_to_date_set.and_then(|set| webhook_problem(cluster, set, &class.name, &sizes)).map_or(Ok(class), Err)
     });
-    status.check_job =
-        check::observe(client, cluster, observed, class.as_ref(), needs_check, has_new_volume && !is_moving)
-            .await?;
-    Ok(status)
+    let successor = match needs_check {
+        true => check::successor(client, cluster, observed, class.as_ref(), stable).await?,
+        false => None,
+    };
+    status.check_job = check::observe(client, cluster, observed, successor.as_ref()).await?;
+    Ok((status, successor))
 }
 
 /// Lists the storage classes. The inner error says that the operator may not.
@@ -120,8 +121,7 @@ async fn is_growing(
     }))
 }
 
-/// Adds the outdated volumes to `observed`, or to `status` if they are not needed now. Returns whether the change in progress has
-/// already provisioned a volume.
+/// Adds the outdated volumes to `observed`, or to `status` if they are not needed now.
 fn find_outdated(
     cluster: &KeyValueCluster,
     Observed { volumes, migration, .. }: &mut Observed,
@@ -129,7 +129,7 @@ fn find_outdated(
     claims: &[PersistentVolumeClaim],
     (class, sizes): (&str, &Sizes),
     status: &mut StorageStatus,
-) -> bool {
+) {
     let set_created_at = stateful_set.and_then(ResourceExt::creation_timestamp).map(|at| at.0);
     let template_since = status.changing_since.as_ref().map(|since| since.0).max(set_created_at);
     // If the edit was reverted, the volumes from before it stay, even if they differ from the spec.
@@ -137,12 +137,11 @@ fn find_outdated(
         .changing_from
         .as_ref()
         .filter(|origin| !migration.is_growing && !starts_change(cluster, &origin.settings));
-    let (recorded, mut has_new_volume) = (std::mem::take(&mut status.outdated_claims), false);
+    let recorded = std::mem::take(&mut status.outdated_claims);
     for (volume, claim) in volumes.iter().filter_map(|volume| Some((volume, claim_of(claims, volume)?))) {
         let created_at = claim.creation_timestamp().map(|at| at.0);
         // A claim that was created from the new template is never replaced again, even if a webhook has changed it.
         let is_new = !migration.is_template_outdated && created_at > template_since;
-        has_new_volume |= is_new && volume.bound && !volume.terminating;
         let is_original = reverted.is_some_and(|origin| created_at < Some(origin.until.0));
         let is_recorded = recorded.contains(&volume.uid);
         let is_affected = is_recorded || (status.changing_since.is_some() && !is_new && !is_original);
@@ -152,7 +151,6 @@ fn find_outdated(
         }
         migration.outdated.extend(is_needed(cluster, volume).then_some((volume.ordinal, difference)));
     }
-    has_new_volume
 }
 
 /// Returns a message if the claim template contradicts the spec from which it was built. Recreating the `StatefulSet` would not help.
@@ -167,16 +165,10 @@ fn webhook_problem(cluster: &KeyValueCluster, set: &StatefulSet, class: &str, si
 }
 
 /// Whether local volumes are being moved to other hosts.
-pub(crate) fn is_moving(cluster: &KeyValueCluster, migration: &Migration) -> bool {
+fn is_moving(cluster: &KeyValueCluster, migration: &Migration) -> bool {
     let storage = &cluster.spec.storage;
     (storage.moves_volumes() && !migration.misplaced.is_empty())
         || (storage.rebuilds_after_eviction() && !migration.evicted.is_empty())
-}
-
-/// Returns the hosts and zones that the next new volume must avoid.
-pub(crate) fn places_to_avoid(cluster: &KeyValueCluster, observed: &Observed) -> Crowded {
-    // The default image matters only to a cluster without a ring, which avoids nothing.
-    validate(cluster, None).map(|desired| annulus_planner::places_to_avoid(&desired, observed)).unwrap_or_default()
 }
 
 /// Returns the status with the spec's current settings. An edit may [start](starts_change) a change, and any further edit restarts it.

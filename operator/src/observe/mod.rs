@@ -16,7 +16,6 @@ mod unlabelled;
 mod warnings;
 
 pub use jobs::{ObservedJob, ObservedJobs, StallDetector, jobs, limit_ranges};
-pub(crate) use migration::{is_moving, places_to_avoid};
 pub use node_status::{SilentSince, query_node};
 pub use released::{LeftoverVolumes, unclaimed};
 pub use stable::StableObjects;
@@ -74,6 +73,8 @@ pub struct Snapshot {
     pub volume_size: Option<Quantity>,
     /// The next `status.storage`.
     pub storage: StorageStatus,
+    /// What the next check of a new volume must prove.
+    pub volume_check: Option<build::Successor>,
     /// Whether the check for stranded (permanently unreachable) volumes could be completed, regardless of what it found.
     pub volumes_checked: bool,
     /// The `PersistentVolume` of each responding node, by incarnation.
@@ -198,7 +199,7 @@ pub async fn observe(
         released,
         migration: Migration { evicted: evicted.clone().unwrap_or_default(), ..Migration::default() },
     };
-    let storage =
+    let (storage, volume_check) =
         migration::observe(client, cluster, &mut observed, stateful_set.as_ref(), &claims, &stable).await?;
     let has_user_secret_owners =
         stable.user_secret_owners() == Some(&build::user_secret_owners(cluster, &observed.volumes));
@@ -210,6 +211,7 @@ pub async fn observe(
         claims,
         problems,
         storage,
+        volume_check,
         volumes_checked: evicted.is_some(),
         volumes_in_use,
         leftover,

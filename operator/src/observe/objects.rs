@@ -143,7 +143,7 @@ fn unresponsive_message(status: &PodStatus) -> String {
 }
 
 /// Returns the end of a termination message, on one line.
-fn message_tail(message: &str) -> String {
+pub(super) fn message_tail(message: &str) -> String {
     let words: Vec<&str> = message.split_whitespace().collect();
     let mut bytes = 0;
     let kept = words.iter().rev().take_while(|word| {

@@ -1,126 +1,147 @@
-//! Observes whether a new volume can be provisioned.
+//! Observes whether a node could start on a new volume. The scheduler decides that, by running the pod of a Job.
 //!
-//! With a provisioner, a Job mounts a temporary volume. Without one, the Job would use up one of the volumes that an administrator has
-//! prepared, so an available `PersistentVolume` is enough.
+//! With a provisioner, the pod mounts a temporary volume. Without one, it would use up one of the volumes that an administrator has
+//! prepared, so it only has to run where one of them is available.
 
-use super::{TargetClass, is_moving, places_to_avoid};
-use crate::build::{self, CLUSTER_UID_LABEL, VOLUME_CHECK_LABEL};
+use super::{TargetClass, is_moving};
+use crate::build::{self, CLUSTER_UID_LABEL, NewVolume, Successor, VOLUME_CHECK_LABEL};
 use crate::crd::KeyValueCluster;
-use crate::observe::affinity::{can_mount, is_allowed};
-use crate::observe::stable::Host;
-use crate::observe::{ObserveError, read_error, warnings};
+use crate::observe::affinity::{can_mount, volume_affinity};
+use crate::observe::objects::message_tail;
+use crate::observe::{ObserveError, StableObjects, read_error, warnings};
 use crate::quantity;
-use annulus_planner::{Crowded, Migration, Observed, Volume, VolumeCheck};
+use crate::validate::{NODE_CONTAINER, validate};
+use annulus_planner::{
+    Migration, Observed, Volume, VolumeCheck, free_bytes_needed, next_to_replace, places_to_avoid,
+};
 use k8s_openapi::api::batch::v1::Job;
-use k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod};
+use k8s_openapi::api::core::v1::{ContainerStateTerminated, NodeSelectorTerm, PersistentVolume, Pod};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use kube::api::ListParams;
 use kube::{Api, Client, ResourceExt};
 
 /// Time that a provisioner and an autoscaler get before the check is reported as failing.
 const FAILING_AFTER: SignedDuration = SignedDuration::from_mins(2);
+/// A check that has passed is repeated after this time, because its place may have been taken.
+const PASSED_FOR: SignedDuration = SignedDuration::from_mins(1);
+/// A check whose volume lacks space is repeated after this time, because another host may have more.
+const FAILED_FOR: SignedDuration = SignedDuration::from_mins(5);
 const NO_PROVISIONER: &str = "kubernetes.io/no-provisioner";
 
-/// Sets the state of the check in `observed`. Returns the name of the check's Job, as long as one is needed or exists. `class` is an
-/// error if the check cannot pass. `has_new_volume` says whether the change in progress has already provisioned a volume.
-pub(super) async fn observe(
+/// Returns what the check must prove. If it cannot run now, sets its state in `observed` instead. `class` is an error if it cannot pass.
+pub(super) async fn successor(
     client: &Client,
     cluster: &KeyValueCluster,
     observed: &mut Observed,
     class: Result<&TargetClass, &String>,
-    is_needed: bool,
-    has_new_volume: bool,
-) -> Result<Option<String>, ObserveError> {
-    // An available volume may be about to bind to the claim of an earlier replacement.
-    let is_bound = |pod: &str| {
-        observed
-            .volumes
-            .iter()
-            .any(|volume| volume.bound && !volume.terminating && volume.name == format!("data-{pod}"))
+    stable: &StableObjects,
+) -> Result<Option<Successor>, ObserveError> {
+    let dynamic = class.ok().and_then(|class| class.object.as_ref());
+    let dynamic = dynamic.filter(|class| class.provisioner != NO_PROVISIONER);
+    observed.migration.has_disposable_volumes =
+        dynamic.is_some_and(|class| class.reclaim_policy.as_deref() != Some("Retain"));
+    let available = match class {
+        Err(why) => Err(VolumeCheck::Failing(why.clone())),
+        Ok(_) if dynamic.is_some() => Ok(None),
+        Ok(class) => available_volumes(client, cluster, observed, class).await?.map(Some),
     };
-    let promised = observed
-        .members_to_rebuild()
-        .filter(|member| is_moving(cluster, &observed.migration) && !is_bound(&member.name))
-        .count();
-    let (crowded, migration) = (places_to_avoid(cluster, observed), &mut observed.migration);
-    let old = old_volumes(&observed.volumes, migration);
-    // Each replacement and each edit gets a check of its own.
-    let name =
-        is_needed.then(|| build::volume_check_name(cluster, old.iter().map(|volume| &volume.uid), &crowded));
+    let available = match available {
+        Ok(available) => available,
+        Err(state) => {
+            observed.migration.check = state;
+            return Ok(None);
+        }
+    };
+    // The default image matters only to a cluster without a ring, which avoids nothing.
+    let desired = validate(cluster, None).ok();
+    let crowded = desired.as_ref().map(|desired| places_to_avoid(desired, observed)).unwrap_or_default();
+    let next = desired.as_ref().and_then(|desired| next_to_replace(desired, observed));
+    let may_stay = |pod: &String| {
+        let Some(location) = observed.locations.get(pod) else { return true };
+        let labels = stable.host(&location.host).map(|host| host.labels.clone()).unwrap_or_default();
+        let is_there = |volume| can_mount(volume, &location.host, &labels);
+        !location.is_departing && available.as_ref().is_none_or(|volumes| volumes.iter().any(is_there))
+    };
+    let next = next.map(|pod| pod.name.clone());
+    let crowding = observed.locations.iter().filter(|(_, location)| crowded.hosts.contains(&location.host));
+    Ok(Some(Successor {
+        old_claims: old_volumes(&observed.volumes, &observed.migration).map(|volume| volume.uid.clone()).collect(),
+        is_moving: is_moving(cluster, &observed.migration) || !next.iter().all(may_stay),
+        pod: next,
+        crowding_pods: crowding.map(|(pod, _)| pod.clone()).collect(),
+        crowded,
+        volume: match available {
+            Some(volumes) => NewVolume::Available(places(&volumes)),
+            None => NewVolume::Provisioned { free_bytes: free_bytes_needed(observed) },
+        },
+    }))
+}
+
+/// Sets the state of the check for `successor` in `observed`. Returns the name of the check's Job, as long as one is needed or exists.
+pub(super) async fn observe(
+    client: &Client,
+    cluster: &KeyValueCluster,
+    observed: &mut Observed,
+    successor: Option<&Successor>,
+) -> Result<Option<String>, ObserveError> {
+    let name = successor.map(|successor| build::volume_check_name(cluster, successor));
     let jobs: Api<Job> = Api::namespaced(client.clone(), &cluster.namespace().unwrap_or_default());
     let selector = format!("{VOLUME_CHECK_LABEL},{CLUSTER_UID_LABEL}={}", cluster.uid().unwrap_or_default());
     let jobs = jobs.list(&ListParams::default().labels(&selector)).await.map_err(read_error("Jobs"))?;
-    let (current, obsolete): (Vec<Job>, Vec<Job>) = jobs
+    let (current, mut obsolete): (Vec<Job>, Vec<Job>) = jobs
         .into_iter()
         .filter(|job| job.metadata.deletion_timestamp.is_none())
         .partition(|job| job.metadata.name == name);
-    migration.obsolete_check = obsolete.first().map(|job| (job.name_any(), job.uid().unwrap_or_default()));
-    if !is_needed {
-        return Ok(obsolete.first().map(ResourceExt::name_any));
-    }
-    let dynamic = class.ok().and_then(|class| class.object.as_ref());
-    let dynamic = dynamic.filter(|class| class.provisioner != NO_PROVISIONER);
-    migration.has_disposable_volumes =
-        dynamic.is_some_and(|class| class.reclaim_policy.as_deref() != Some("Retain"));
-    migration.check = match class {
-        Err(why) => VolumeCheck::Failing(why.clone()),
-        Ok(class) if dynamic.is_none() => {
-            find_available(client, cluster, class, migration.bytes, &crowded, promised).await?
+    // A temporary node is requested only while the check has passed, and may take long to start.
+    let pods = observed.workload.as_ref().map_or(0, |workload| workload.replicas as usize);
+    let is_node_starting = observed.ring().is_some_and(|ring| ring.members.len() < pods);
+    let migration = &mut observed.migration;
+    // Each repetition of a failed check would leave a retained volume behind.
+    let lifetimes =
+        [(!is_node_starting).then_some(PASSED_FOR), migration.has_disposable_volumes.then_some(FAILED_FOR)];
+    for job in current {
+        match job_state(client, &job, lifetimes.map(|time| time.unwrap_or(SignedDuration::MAX))).await? {
+            Some(state) => migration.check = state,
+            None => obsolete.push(job),
         }
-        // Each check would leave a volume of this class behind, so only the first replacement gets one.
-        Ok(_) if has_new_volume && !migration.has_disposable_volumes => VolumeCheck::Passed,
-        Ok(_) => match current.first() {
-            Some(job) => job_state(client, job).await?,
-            None => VolumeCheck::NotStarted,
-        },
-    };
-    if let VolumeCheck::Failing(why) = &mut migration.check
-        && class.is_ok()
-    {
-        for (noun, places) in [("host", crowded.hosts), ("zone", crowded.zones)] {
+    }
+    migration.obsolete_check = obsolete.first().map(|job| (job.name_any(), job.uid().unwrap_or_default()));
+    if let (VolumeCheck::Failing(why), Some(Successor { crowded, .. })) = (&mut migration.check, successor) {
+        for (noun, places) in [("host", &crowded.hosts), ("zone", &crowded.zones)] {
             if !places.is_empty() {
-                let places = Vec::from_iter(places).join(", ");
+                let places = Vec::from_iter(places.iter().cloned()).join(", ");
                 *why =
                     format!("{why}; to survive the loss of a {noun}, the cluster needs one other than {places}");
             }
         }
     }
-    Ok(name)
+    Ok(name.or(obsolete.first().map(ResourceExt::name_any)))
 }
 
 /// Returns the volumes in use that are to be replaced.
-fn old_volumes<'a>(volumes: &'a [Volume], migration: &Migration) -> Vec<&'a Volume> {
+fn old_volumes<'a>(volumes: &'a [Volume], migration: &Migration) -> impl Iterator<Item = &'a Volume> {
     let is_old = |ordinal| {
-        [&migration.outdated, &migration.misplaced, &migration.evicted].iter().any(|old| old.contains_key(ordinal))
+        [&migration.outdated, &migration.misplaced, &migration.evicted]
+            .iter()
+            .any(|old| old.contains_key(&ordinal))
     };
-    volumes.iter().filter(|volume| volume.bound && !volume.terminating && is_old(&volume.ordinal)).collect()
+    volumes.iter().filter(move |volume| volume.bound && !volume.terminating && is_old(volume.ordinal))
 }
 
-/// Looks for a volume that a new claim could bind, and that a pod could use, beyond the number that is `promised` to other claims.
-async fn find_available(
+/// Returns the volumes that a new claim could bind, or the state of the check if there is none.
+async fn available_volumes(
     client: &Client,
     cluster: &KeyValueCluster,
+    observed: &Observed,
     class: &TargetClass,
-    bytes: u128,
-    crowded: &Crowded,
-    promised: usize,
-) -> Result<VolumeCheck, ObserveError> {
-    let (volumes, nodes) = (Api::<PersistentVolume>::all(client.clone()), Api::<Node>::all(client.clone()));
-    let all = ListParams::default();
-    let listed = tokio::try_join!(volumes.list(&all), nodes.list(&all));
-    let (volumes, mut nodes) = match listed.map_err(read_error("Nodes and PersistentVolumes")) {
-        Err(error) if error.is_forbidden() => return Ok(VolumeCheck::Failing(error.to_string())),
-        listed => listed?,
+) -> Result<Result<Vec<PersistentVolume>, VolumeCheck>, ObserveError> {
+    let listed = Api::<PersistentVolume>::all(client.clone()).list(&ListParams::default()).await;
+    let mut volumes = match listed.map_err(read_error("PersistentVolumes")) {
+        Err(error) if error.is_forbidden() => return Ok(Err(VolumeCheck::Failing(error.to_string()))),
+        listed => listed?.items,
     };
-    nodes.items.retain(|node| {
-        let zone = cluster.spec.zones.as_ref().and_then(|zones| node.labels().get(&zones.topology_key));
-        let is_crowded =
-            crowded.hosts.contains(&node.name_any()) || zone.is_some_and(|zone| crowded.zones.contains(zone));
-        is_allowed(cluster, &node.name_any(), node.labels())
-            && !is_crowded
-            && !Host::from(node.clone()).is_departing
-    });
-    let is_suitable = |volume: &PersistentVolume| {
+    volumes.retain(|volume| {
         let spec = volume.spec.clone().unwrap_or_default();
         let size = spec.capacity.and_then(|capacity| quantity::bytes(&capacity.get("storage")?.0));
         volume.status.as_ref().and_then(|status| status.phase.as_deref()) == Some("Available")
@@ -128,44 +149,78 @@ async fn find_available(
             && spec.storage_class_name.unwrap_or_default() == class.name
             && spec.access_modes.iter().flatten().any(|mode| mode == "ReadWriteOnce")
             && spec.volume_mode.as_deref() != Some("Block")
-            && size >= Some(bytes)
-            && nodes.iter().any(|node| can_mount(volume, &node.name_any(), node.labels()))
-    };
-    if volumes.iter().filter(|volume| is_suitable(volume)).count() > promised {
-        return Ok(VolumeCheck::Passed);
+            && size >= Some(observed.migration.bytes)
+    });
+    if volumes.is_empty() {
+        let (name, size) = (&class.name, quantity::format_bytes(observed.migration.bytes));
+        let cause = if class.object.is_some() { "has no provisioner" } else { "does not exist" };
+        return Ok(Err(VolumeCheck::Failing(format!(
+            "StorageClass {name:?} {cause}, and no PersistentVolume with that class and at least {size} is available"
+        ))));
     }
-    let (name, size) = (&class.name, quantity::format_bytes(bytes));
-    let cause = if class.object.is_some() { "has no provisioner" } else { "does not exist" };
-    Ok(VolumeCheck::Failing(format!(
-        "StorageClass {name:?} {cause}, and no PersistentVolume with that class and at least {size} is available on an allowed host"
-    )))
+    // An available volume may be about to bind to the claim of an earlier replacement.
+    let is_bound = |pod: &str| {
+        let mut bound = observed.volumes.iter().filter(|volume| volume.bound && !volume.terminating);
+        bound.any(|volume| volume.name == format!("data-{pod}"))
+    };
+    let is_binding = observed.members_to_rebuild().any(|member| !is_bound(&member.name));
+    Ok(if is_binding && is_moving(cluster, &observed.migration) { Err(VolumeCheck::Running) } else { Ok(volumes) })
 }
 
-async fn job_state(client: &Client, job: &Job) -> Result<VolumeCheck, ObserveError> {
-    let namespace = job.namespace().unwrap_or_default();
+/// Returns where the volumes can be mounted. An empty term stands for any host.
+fn places(volumes: &[PersistentVolume]) -> Vec<NodeSelectorTerm> {
+    let terms = |volume| volume_affinity(volume).map(|affinity| affinity.node_selector_terms.clone());
+    let mut places = Vec::new();
+    for term in
+        volumes.iter().flat_map(|volume| terms(volume).unwrap_or_else(|| vec![NodeSelectorTerm::default()]))
+    {
+        if !places.contains(&term) {
+            places.push(term);
+        }
+    }
+    places
+}
+
+/// Returns the state of a check, or `None` if it must be repeated.
+async fn job_state(
+    client: &Client,
+    job: &Job,
+    [passed_for, failed_for]: [SignedDuration; 2],
+) -> Result<Option<VolumeCheck>, ObserveError> {
+    let (name, namespace) = (job.name_any(), job.namespace().unwrap_or_default());
     let selector = format!("batch.kubernetes.io/controller-uid={}", job.uid().unwrap_or_default());
     let pods = Api::<Pod>::namespaced(client.clone(), &namespace);
     let pods = pods.list(&ListParams::default().labels(&selector)).await.map_err(read_error("pods"))?;
     let pod = pods.into_iter().max_by_key(ResourceExt::creation_timestamp);
-    if pod.as_ref().is_some_and(has_succeeded) || job.status.as_ref().and_then(|status| status.succeeded) > Some(0)
-    {
-        return Ok(VolumeCheck::Passed);
-    }
-    if job.creation_timestamp().is_some_and(|at| Timestamp::now().duration_since(at.0) < FAILING_AFTER) {
-        return Ok(VolumeCheck::Running);
-    }
-    let why = match pod.map(|pod| pod.name_any()) {
-        None => warnings::creation_error(client, job, None).await?,
-        Some(pod) => warnings::ephemeral_volume_error(client, &namespace, &pod).await?,
+    let is_older = |at: Option<Time>, age| at.is_some_and(|at| Timestamp::now().duration_since(at.0) >= age);
+    let status = job.status.clone().unwrap_or_default();
+    // An injected sidecar may keep the Job from completing.
+    let why = match pod.as_ref().and_then(last_exit) {
+        Some(exit) if exit.exit_code == 0 => {
+            return Ok((!is_older(exit.finished_at, passed_for)).then_some(VolumeCheck::Passed));
+        }
+        _ if status.succeeded > Some(0) => {
+            return Ok((!is_older(status.completion_time, passed_for)).then_some(VolumeCheck::Passed));
+        }
+        Some(_) if is_older(job.creation_timestamp(), failed_for) => return Ok(None),
+        Some(exit) => {
+            let host = pod.and_then(|pod| pod.spec?.node_name).unwrap_or_default();
+            let why = message_tail(&exit.message.unwrap_or_default());
+            let why = why.trim_start_matches("Error: ");
+            return Ok(Some(VolumeCheck::Failing(format!("Job {name} has tried one on {host}: {why}"))));
+        }
+        None if !is_older(job.creation_timestamp(), FAILING_AFTER) => return Ok(Some(VolumeCheck::Running)),
+        None => match pod {
+            None => warnings::creation_error(client, job, None).await?,
+            Some(pod) => warnings::ephemeral_volume_error(client, &namespace, &pod.name_any()).await?,
+        },
     };
     let why = why.map(|why| format!(": {}", why.trim_end_matches('.'))).unwrap_or_default();
-    Ok(VolumeCheck::Failing(format!("Job {} has not mounted one{why}", job.name_any())))
+    Ok(Some(VolumeCheck::Failing(format!("Job {name} has not found a place for one{why}"))))
 }
 
-/// Whether a container of the pod has succeeded. An injected sidecar may keep the Job from completing.
-fn has_succeeded(pod: &Pod) -> bool {
-    let containers = pod.status.iter().flat_map(|status| status.container_statuses.iter().flatten());
-    containers
-        .filter_map(|container| container.state.as_ref()?.terminated.as_ref())
-        .any(|exit| exit.exit_code == 0)
+fn last_exit(pod: &Pod) -> Option<ContainerStateTerminated> {
+    let containers = pod.status.as_ref()?.container_statuses.as_ref()?;
+    let container = containers.iter().find(|container| container.name == NODE_CONTAINER)?;
+    [&container.state, &container.last_state].into_iter().flatten().find_map(|state| state.terminated.clone())
 }

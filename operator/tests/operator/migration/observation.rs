@@ -1,5 +1,7 @@
 //! Tests which volumes the operator finds outdated or misplaced, with a fake API server.
 
+mod check;
+
 use crate::fake_api::{ApiServer, UID, owner};
 use crate::rbac::{cluster, defaults};
 use annulus_operator::build::{build, stateful_set};
@@ -128,8 +130,7 @@ async fn reverted_edit_ends_the_change_and_its_check() {
 async fn class_without_a_provisioner_needs_an_available_volume() {
     let mut fixture = Fixture::new(&json!({}), ["slow", "10Gi", "10Gi"]);
     fixture.edit(json!({"storageClassName": "manual"})).await;
-    fixture.server.insert("/api/v1/nodes", list(json!([{"metadata": {"name": "host"}}])));
-    for (class, size, phase, passes) in [
+    for (class, size, phase, is_suitable) in [
         ("manual", "10Gi", "Available", true),
         ("manual", "9Gi", "Available", false),
         ("manual", "10Gi", "Released", false),
@@ -140,8 +141,8 @@ async fn class_without_a_provisioner_needs_an_available_volume() {
         let volume = json!({"metadata": {"name": "v"}, "spec": spec, "status": {"phase": phase}});
         fixture.server.insert("/api/v1/persistentvolumes", list(json!([volume])));
         match fixture.reconcile().await.observed.migration.check {
-            VolumeCheck::Failing(why) => assert!(!passes && why.contains("does not exist"), "{why}"),
-            check => assert!(passes && check == VolumeCheck::Passed, "{volume}: {check:?}"),
+            VolumeCheck::Failing(why) => assert!(!is_suitable && why.contains("does not exist"), "{why}"),
+            check => assert!(is_suitable && check == VolumeCheck::NotStarted, "{volume}: {check:?}"),
         }
     }
 }
