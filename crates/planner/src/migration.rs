@@ -40,6 +40,9 @@ pub fn places_to_avoid(desired: &Desired, observed: &Observed) -> Crowded {
     let mut crowded = spread::crowded(desired, observed, pod.ordinal);
     if !is_displaced(desired, observed, pod) {
         crowded.hosts.extend(hand_off::temporary_host(desired, observed).cloned());
+    } else if volume.stranded.is_none() && !is_locked_out(observed, pod) {
+        // Its host may only be rebooting.
+        crowded.hosts.extend(spread::occupied_hosts(desired, observed, ring));
     }
     crowded
 }

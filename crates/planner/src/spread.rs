@@ -5,7 +5,7 @@
 
 use super::{Desired, Domain, Observed, Outage, Pod, can_spread};
 use dynamo::availability::Availability;
-use dynamo::ring::{Member, Ring};
+use dynamo::ring::{Member, MemberState, Ring};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// After this many discarded volumes, a node is rebuilt wherever it is.
@@ -129,6 +129,16 @@ pub(super) fn crowded(desired: &Desired, observed: &Observed, ordinal: u32) -> C
         false => BTreeSet::new(),
     });
     Crowded { hosts, zones }
+}
+
+/// Returns the hosts that are no spares. The pods of an evicted host may share one, so those that are being rebuilt do not count.
+pub(super) fn occupied_hosts(desired: &Desired, observed: &Observed, ring: &Ring) -> BTreeSet<String> {
+    let [hosts, _] = Places::all(desired, observed);
+    let is_settled = |pod: &&Pod| {
+        let member = pod.serving().and_then(|node| ring.member_by_incarnation(node.incarnation));
+        hosts.is_relevant() && member.is_some_and(|member| member.state == MemberState::Active)
+    };
+    observed.pods.iter().filter(is_settled).filter_map(|pod| hosts.of_pod(pod.ordinal)).cloned().collect()
 }
 
 /// Returns a pod whose new volume is in a crowded place, and is still empty. In an outage, any place will do.
