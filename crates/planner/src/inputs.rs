@@ -260,6 +260,9 @@ pub struct Migration {
     /// The local volumes whose pods are unschedulable, and whose hosts are deleted or [departing](Location::is_departing), by ordinal,
     /// each with its host.
     pub evicted: BTreeMap<u32, String>,
+    /// The local volumes whose pods run on [departing](Location::is_departing) hosts, and so could not start again, by ordinal, each
+    /// with its host.
+    pub cordoned: BTreeMap<u32, String>,
     /// The ordinals whose claims do not have the volume on which their member last ran.
     pub replaced: BTreeSet<u32>,
     /// What the status records about the replacements in progress.

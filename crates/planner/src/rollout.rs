@@ -19,7 +19,10 @@ pub(super) fn restart_broken(observed: &Observed, workload: &Workload) -> Option
         .iter()
         .rev()
         .find(|pod| {
-            is_outdated(observed, pod, workload) && !pod.ready && (is_down(pod) || pod.quarantine().is_some())
+            let is_broken = !pod.ready && (is_down(pod) || pod.quarantine().is_some());
+            is_broken
+                && is_outdated(observed, pod, workload)
+                && !observed.migration.cordoned.contains_key(&pod.ordinal)
         })
         .map(|pod| restart(&[pod]))
 }
@@ -35,7 +38,9 @@ pub(super) fn restart_next(
     is_ring_settled: bool,
     wait_reasons: &mut Vec<Reason>,
 ) -> Option<Action> {
-    let outdated = || observed.pods.iter().rev().filter(|pod| is_outdated(observed, pod, workload));
+    let all_outdated = || observed.pods.iter().rev().filter(|pod| is_outdated(observed, pod, workload));
+    let cordoned_host = |pod: &Pod| observed.migration.cordoned.get(&pod.ordinal);
+    let outdated = || all_outdated().filter(|pod| cordoned_host(pod).is_none());
     let blocker_of = |pod: &Pod| blocker(desired, observed, workload, ring, is_ring_settled, pod);
     let unhealthy =
         || outdated().filter(|pod| !pod.ready).chain(outdated().filter(|pod| !pod.symptoms().is_empty()));
@@ -43,10 +48,15 @@ pub(super) fn restart_next(
     if let Some(pod) = unhealthy().find(|pod| blocker_of(pod).is_none()) {
         return Some(restart(&[pod]));
     }
-    let pod = unhealthy().chain(outdated()).next()?;
+    let Some(pod) = unhealthy().chain(outdated()).next() else {
+        let (pod, host) = all_outdated().find_map(|pod| Some((&pod.name, cordoned_host(pod)?)))?;
+        let why = format!("{pod} could not return to its local volume; uncordon or drain {host}");
+        wait_reasons.push(Reason::RolloutNeeds { why });
+        return None;
+    };
     match blocker_of(pod) {
         // The first pod restarts alone, so that a template whose pods fail to start stops only one.
-        None if outdated().count() == observed.pods.len() => Some(restart(&[pod])),
+        None if all_outdated().count() == observed.pods.len() => Some(restart(&[pod])),
         None => Some(restart(&without_shared_partitions(ring, outdated(), desired.restarts_max))),
         Some(why) => {
             wait_reasons.push(Reason::RolloutNeeds { why });

@@ -31,6 +31,7 @@ pub(super) async fn observe(
     stable: &StableObjects,
 ) -> Result<(StorageStatus, Option<build::Successor>), ObserveError> {
     observed.migration.misplaced = misplaced::misplaced(client, cluster, observed, claims, stable).await?;
+    observed.migration.cordoned = misplaced::cordoned(client, observed, claims).await?;
     observed.migration.replaced = replaced(cluster, &observed.volumes, claims);
     observed.migration.is_growing = is_growing(client, cluster, &observed.volumes, claims).await?;
     let requested = stateful_set.and_then(build::requested_volume);

@@ -1,4 +1,4 @@
-//! Finds *misplaced* volumes: those that are local to a host on which the spec no longer lets pods run.
+//! Finds *misplaced* volumes: those that are local to a host on which the spec no longer lets pods run, and *cordoned* ones.
 //!
 //! A zonal disk is never misplaced, because an autoscaler may add a suitable host to its zone once its pod is pending.
 
@@ -61,6 +61,31 @@ pub(super) async fn misplaced(
         try_join_all(checks).await
     };
     match find.await.map_err(read_error("Nodes and PersistentVolumes")) {
+        Err(error) if error.is_forbidden() => Ok(BTreeMap::new()),
+        found => Ok(found?.into_iter().flatten().collect()),
+    }
+}
+
+/// Returns the host of each [cordoned](annulus_planner::Migration::cordoned) volume whose pod is outdated, by ordinal. Finds nothing
+/// if the operator has no permission to read volumes.
+pub(super) async fn cordoned(
+    client: &Client,
+    observed: &Observed,
+    claims: &[PersistentVolumeClaim],
+) -> Result<BTreeMap<u32, String>, ObserveError> {
+    let (revision, volumes) = (observed.workload.as_ref().map(|set| &set.revision), &Api::all(client.clone()));
+    let outdated = observed.pods.iter().filter(|pod| Some(&pod.revision) != revision);
+    let checks = outdated.filter(|pod| pod.unscheduled_seconds.is_none()).filter_map(|pod| {
+        let host = &observed.locations.get(&pod.name).filter(|location| location.is_departing)?.host;
+        let claim = claims.iter().find(|claim| claim.name_any() == format!("data-{}", pod.name))?;
+        let name = claim.spec.as_ref()?.volume_name.as_ref()?;
+        Some(async move {
+            let volume = volumes.get_opt(name).await?;
+            Ok(volume.as_ref().and_then(local_host).map(|_| (pod.ordinal, host.clone())))
+        })
+    });
+    let checks: Vec<_> = checks.collect();
+    match try_join_all(checks).await.map_err(read_error("PersistentVolumes")) {
         Err(error) if error.is_forbidden() => Ok(BTreeMap::new()),
         found => Ok(found?.into_iter().flatten().collect()),
     }

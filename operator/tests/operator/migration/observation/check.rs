@@ -1,6 +1,6 @@
 //! Tests the Job that checks for a successor of a volume, and how its result is read.
 
-use super::{Fixture, list};
+use super::{Fixture, list, with_local_volume};
 use annulus_operator::build::volume_check;
 use annulus_operator::validate::NODE_CONTAINER;
 use annulus_planner::VolumeCheck;
@@ -66,5 +66,20 @@ async fn result_of_a_check_is_reported_and_expires() {
         let migration = fixture.reconcile().await.observed.migration;
         assert_eq!(migration.obsolete_check.is_some(), expected == VolumeCheck::NotStarted);
         assert_eq!(migration.check, expected);
+    }
+}
+
+#[tokio::test]
+async fn only_a_local_volume_ties_its_pod_to_a_cordoned_host() {
+    for (is_cordoned, is_local) in [(true, true), (true, false), (false, true)] {
+        let mut fixture = with_local_volume(Some(json!({"unschedulable": is_cordoned})));
+        if !is_local {
+            fixture.server.insert("/api/v1/persistentvolumes/volume", json!({"metadata": {}, "spec": {}}));
+        }
+        let metadata = json!({"name": "demo-0", "labels": {"controller-revision-hash": "old"}});
+        let pod = json!({"metadata": metadata, "spec": {"containers": [], "nodeName": "host"}});
+        fixture.server.insert("/api/v1/namespaces/default/pods", list(json!([pod])));
+        let cordoned = fixture.reconcile().await.observed.migration.cordoned;
+        assert_eq!(cordoned.contains_key(&0), is_cordoned && is_local);
     }
 }
