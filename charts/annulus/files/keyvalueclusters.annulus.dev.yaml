@@ -4382,7 +4382,9 @@ spec:
                   description: The disk use of a node.
                   properties:
                     capacityBytes:
-                      description: The size of its volume, or of the file system if that is smaller.
+                      description: >-
+                        The size of its volume or, if that is smaller, the space that other files leave
+                        on its file system.
                       format: int64
                       type: integer
                     leftoverBytes:

@@ -8,7 +8,7 @@ use dynamo::ring::{Member, MemberState, Ring};
 /// A tenth of each disk is reserved for compaction and for writes that arrive during the move.
 const RESERVE_DIVISOR: u64 = 10;
 /// A node rejects writes in order to keep about this much space free. On a small volume, that happens below `NEARLY_FULL_PERCENT`.
-const NODE_RESERVE_BYTES: u64 = 256 << 20;
+pub(super) const NODE_RESERVE_BYTES: u64 = 256 << 20;
 /// A volume is nearly full when a node has used this percentage of it.
 const NEARLY_FULL_PERCENT: u64 = 75;
 

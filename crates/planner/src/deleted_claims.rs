@@ -85,7 +85,8 @@ pub(super) fn condition_to_await(
     if is_rebalancing {
         return Some("the rebalance is done".to_owned());
     }
-    let pending_hints = (node.status.hints > 0).then(|| format!("{} has delivered its hints", pod.name));
+    let pending_hints = (node.status.hints > 0 && observed.must_deliver_hints(ring))
+        .then(|| format!("{} has delivered its hints", pod.name));
     // `unmet_precondition` checks that the other members have all of this member's data.
     pending_hints.or_else(|| unmet_precondition(observed, ring, gone, member))
 }

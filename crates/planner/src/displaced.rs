@@ -39,7 +39,9 @@ pub(super) fn blocker(observed: &Observed, ring: &Ring, pod: &Pod) -> Option<Str
             ring.members.iter().filter(|member| member.state != MemberState::Joining && is_present(member));
         sources.any(|member| id == member.incarnation.as_bytes())
     };
-    if let Some(holder) = observed.pods.iter().find(|pod| pod.has_hints_for(is_source)) {
+    if let Some(holder) = observed.pods.iter().find(|pod| pod.has_hints_for(is_source))
+        && observed.must_deliver_hints(ring)
+    {
         return Some(format!("waiting until {} has delivered its hints", holder.name));
     }
     let lacks_quorum = ring.quorums.tolerated_failures() > 0

@@ -26,6 +26,10 @@ pub(super) enum Room {
 
 /// Returns whether there is room for the data of `pod`. The ring must be settled.
 pub(super) fn room(desired: &Desired, observed: &Observed, ring: &Ring, pod: &Pod) -> Room {
+    // A node leaves only after it has delivered its hints, which full nodes refuse.
+    if observed.has_full_disk() {
+        return Room::Lacking("a disk is full");
+    }
     let places = Places::all(desired, observed);
     if desired.needs_temporary_node() {
         let room = room_for_temporary_node(desired, observed, &places);

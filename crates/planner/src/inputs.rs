@@ -1,6 +1,6 @@
 //! The planner's inputs: the desired state and the observed state. Plain data, without any API client.
 
-use super::{Evictions, LastBackup, Location, Loss, Spread};
+use super::{Evictions, LastBackup, Location, Loss, Spread, capacity};
 use annulus_proto::v1::{NodeStatus, quarantine};
 use annulus_proto::{FieldError, uuid_from};
 use dynamo::moves::PartitionSizes;
@@ -426,7 +426,28 @@ impl Observed {
             volume_bytes.filter(|bytes| *bytes > 0).unwrap_or(u64::MAX).min(status.disk_bytes_total);
         // Nodes of earlier releases report no `disk_bytes_used`, so fall back to the size of their keys and values.
         let used_bytes = if status.disk_bytes_used > 0 { status.disk_bytes_used } else { status.bytes };
-        (capacity_bytes > 0).then_some(DiskUse { live_bytes: status.bytes, used_bytes, capacity_bytes })
+        // Even with the largest reserve for compaction, a node alone can fill two fifths of its file system.
+        let left_bytes =
+            used_bytes.saturating_add(if status.disk_full { 0 } else { status.disk_bytes_free }).max(1);
+        let is_shared = left_bytes.saturating_add(capacity::NODE_RESERVE_BYTES) < status.disk_bytes_total / 5 * 2;
+        let shared_bytes = (is_shared && left_bytes < capacity_bytes).then_some(left_bytes);
+        (capacity_bytes > 0).then_some(DiskUse {
+            live_bytes: status.bytes,
+            used_bytes,
+            capacity_bytes,
+            shared_bytes,
+        })
+    }
+
+    /// Whether any node rejects new data.
+    pub(super) fn has_full_disk(&self) -> bool {
+        self.pods.iter().filter_map(Pod::serving).any(|node| node.status.disk_full)
+    }
+
+    /// Whether hints must be delivered before a node stops or loses its volume. Full nodes refuse them, and may get space only in that
+    /// way. Without fallbacks, no hint counts toward a quorum, so the replicas have every acknowledged write.
+    pub(super) fn must_deliver_hints(&self, ring: &Ring) -> bool {
+        ring.members.len() > usize::from(ring.quorums.n) || ring.quorums.w < 2 || !self.has_full_disk()
     }
 
     /// Whether this pod's volume has been [stranded](Volume::stranded) for at least `spec.replaceAfter`.
@@ -500,6 +521,8 @@ pub struct DiskUse {
     pub used_bytes: u64,
     /// The size of the volume, or of its file system if that is smaller. Never zero.
     pub capacity_bytes: u64,
+    /// The used and free space together, if other files on the file system leave less than `capacity_bytes`. Never zero.
+    pub shared_bytes: Option<u64>,
 }
 
 impl Pod {

@@ -241,8 +241,15 @@ fn blocker(
         return displaced::blocker(observed, ring, pod).or(draining);
     }
     if ordinal_to_drain(desired, observed) == Some(pod.ordinal) {
-        return condition_to_await(observed, ring, gone, pod, true)
-            .map(|_| format!("{} is handing off its data", pod.name));
+        return condition_to_await(observed, ring, gone, pod, true).map(|_| {
+            match observed.has_full_disk() && pod.has_hints_for(|_| true) {
+                true => format!(
+                    "{} has hints to hand off, which full nodes refuse; add nodes or delete keys",
+                    pod.name
+                ),
+                false => format!("{} is handing off its data", pod.name),
+            }
+        });
     }
     // A template whose pods fail to start must show that while they still have their data.
     if workload.revision.is_empty()

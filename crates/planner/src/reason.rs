@@ -217,7 +217,7 @@ pub enum Reason {
     VolumeMayHoldRing {
         /// The volume claim.
         volume: String,
-        /// The lowest `spec.replicas` at which the volume would get a pod.
+        /// The lowest `spec.replicas` at which all such volumes would get a pod.
         replicas: u32,
     },
     /// The next ring is delayed, because the last ring was published less than a second ago.
@@ -344,6 +344,8 @@ pub enum Reason {
     DiskFull {
         /// The pod.
         pod: String,
+        /// Whether other files on its file system take up the space.
+        is_shared: bool,
     },
     /// A volume has not reached the desired size yet.
     VolumeGrowing {

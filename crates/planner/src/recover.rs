@@ -199,11 +199,8 @@ fn founding_member<'a>(
 fn unchecked_volumes(desired: &Desired, observed: &Observed) -> Vec<Reason> {
     let is_empty =
         |ordinal| observed.pod(ordinal).and_then(Pod::serving).is_some_and(|node| node.status.epoch == 0);
-    observed
-        .volumes
-        .iter()
-        .filter(|volume| volume.ordinal >= desired.replicas && volume.bound)
-        .filter(|volume| !is_empty(volume.ordinal))
-        .map(|volume| Reason::VolumeMayHoldRing { volume: volume.name.clone(), replicas: volume.ordinal + 1 })
-        .collect()
+    let surplus = observed.volumes.iter().filter(|volume| volume.ordinal >= desired.replicas && volume.bound);
+    let unchecked = surplus.filter(|volume| !is_empty(volume.ordinal));
+    let replicas = unchecked.clone().map(|volume| volume.ordinal + 1).max().unwrap_or(0);
+    unchecked.map(|volume| Reason::VolumeMayHoldRing { volume: volume.name.clone(), replicas }).collect()
 }

@@ -219,7 +219,8 @@ pub(super) fn unmet_precondition(
     }
     // Hints for the replaced member do not matter: they will be delivered to the new replicas of its partitions.
     let has_pending_hints = |pod: &&Pod| pod.has_hints_for(|target| target != replaced.incarnation.as_bytes());
-    observed.pods.iter().find(has_pending_hints).map(|pod| format!("{} has delivered its hints", pod.name))
+    let holder = observed.pods.iter().find(has_pending_hints).filter(|_| observed.must_deliver_hints(ring));
+    holder.map(|pod| format!("{} has delivered its hints", pod.name))
 }
 
 /// Whether the node of a pod is serving, and is leaving the ring.

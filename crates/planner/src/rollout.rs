@@ -131,7 +131,9 @@ fn conflicting_operation(
     if !is_ring_settled {
         return Some("a rebalance is in progress".to_owned());
     }
-    if workload.replicas != desired.replicas {
+    // A scale-in whose data does not fit has not started, and may be waiting for larger volumes.
+    let has_all_members = observed.ring().is_some_and(|ring| ring.members.len() == workload.replicas as usize);
+    if workload.replicas < desired.replicas || (workload.replicas > desired.replicas && !has_all_members) {
         return Some("the number of pods is changing".to_owned());
     }
     (next.ready && observed.evictions.frees_pods()).then(|| "a host is being drained".to_owned())
@@ -177,12 +179,14 @@ fn unhealthy_pod(
         }
     }
     // Hints come last, because they are often a consequence of the faults above.
-    let holders = observed.pods.iter().filter(|pod| pod.ordinal < workload.replicas && !is_next_silent);
+    let are_hints_awaited = !is_next_silent && observed.must_deliver_hints(ring);
+    let holders = observed.pods.iter().filter(|pod| pod.ordinal < workload.replicas && are_hints_awaited);
+    let remedy = if observed.has_full_disk() { ", which full nodes refuse; add nodes or delete keys" } else { "" };
     holders.filter(|pod| !is_next_faulty || pod.uid != next.uid).find_map(|pod| {
         let status = &pod.serving()?.status;
         let may_remain = !status.hint_targets.is_empty() && are_among(&status.hint_targets, &may_lag);
         (status.hints > 0 && !may_remain)
-            .then(|| format!("{} still has {} hints to deliver", pod.name, status.hints))
+            .then(|| format!("{} still has {} hints to deliver{remedy}", pod.name, status.hints))
     })
 }
 

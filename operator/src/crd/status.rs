@@ -196,7 +196,7 @@ pub struct NodeDisk {
     pub leftover_bytes: Option<i64>,
     /// Size of its files, including garbage and journals.
     pub used_bytes: i64,
-    /// The size of its volume, or of the file system if that is smaller.
+    /// The size of its volume or, if that is smaller, the space that other files leave on its file system.
     pub capacity_bytes: i64,
 }
 

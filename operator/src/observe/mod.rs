@@ -171,7 +171,6 @@ pub async fn observe(
         tracing::warn!(%error, "cannot read all reasons why pods do not start");
     }
     let workload = workload(client, stateful_set.as_ref(), observed_pods.len(), now).await;
-    let problems = problems(cluster, &pods, &observed_pods, &claims, now);
     let (volumes, evicted) = volumes(client, cluster, &claims, &observed_pods).await;
     // Retained `PersistentVolumes` whose PVCs were deleted.
     let released = released::released(client, cluster, &stored, &observed_pods, &claims).await?;
@@ -205,11 +204,11 @@ pub async fn observe(
         stable.user_secret_owners() == Some(&build::user_secret_owners(cluster, &observed.volumes));
     Ok(Snapshot {
         is_rotating_ca: nodes.credentials.as_ref().is_some_and(|credentials| credentials.is_rotating_ca),
+        problems: problems(cluster, &pods, &observed, &claims, now),
         observed,
         stateful_set,
         volume_size: objects::volume_size(&claims),
         claims,
-        problems,
         storage,
         volume_check,
         volumes_checked: evicted.is_some(),
@@ -259,11 +258,11 @@ fn planner_pods(
 fn problems(
     cluster: &KeyValueCluster,
     pods: &[Pod],
-    observed_pods: &[annulus_planner::Pod],
+    observed: &Observed,
     claims: &[PersistentVolumeClaim],
     now: Timestamp,
 ) -> Vec<Reason> {
-    let mut problems = objects::pod_problems(pods, observed_pods, now);
+    let mut problems = objects::pod_problems(pods, observed, now);
     let size_max = cluster.spec.storage.max_size.as_ref().map_or(&cluster.spec.storage.size, |size| &size.0);
     problems.extend(claims.iter().filter_map(|claim| objects::expansion_reason(claim, size_max)));
     problems

@@ -7,7 +7,7 @@ use crate::build::{
 };
 use crate::quantity;
 use crate::validate::NODE_CONTAINER;
-use annulus_planner::{Observation, OrphanedWorkload, Pod, Reason, Volume, Workload};
+use annulus_planner::{Observation, Observed, OrphanedWorkload, Pod, Reason, Volume, Workload};
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::{self, ContainerStatus, PersistentVolumeClaim, PodStatus};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
@@ -154,7 +154,7 @@ pub(super) fn message_tail(message: &str) -> String {
 }
 
 /// Returns the problems of pods that may still be responding: a recent OOM kill, or a full disk.
-pub(super) fn pod_problems(pods: &[v1::Pod], observed: &[Pod], now: Timestamp) -> Vec<Reason> {
+pub(super) fn pod_problems(pods: &[v1::Pod], observed: &Observed, now: Timestamp) -> Vec<Reason> {
     let killed = pods.iter().filter(|pod| was_oom_killed(pod, now)).map(|pod| {
         let mut containers = pod.spec.iter().flat_map(|spec| &spec.containers);
         let node = containers.find(|container| container.name == NODE_CONTAINER);
@@ -162,8 +162,9 @@ pub(super) fn pod_problems(pods: &[v1::Pod], observed: &[Pod], now: Timestamp) -
         let limit = limits.and_then(|limits| limits.get("memory")).map(|limit| limit.0.clone());
         Reason::OutOfMemory { pod: pod.name_any(), limit }
     });
-    let full = observed.iter().filter(|pod| pod.serving().is_some_and(|answer| answer.status.disk_full));
-    killed.chain(full.map(|pod| Reason::DiskFull { pod: pod.name.clone() })).collect()
+    let full = observed.pods.iter().filter(|pod| pod.serving().is_some_and(|answer| answer.status.disk_full));
+    let is_shared = |pod| observed.disk_use(pod).is_some_and(|disk| disk.shared_bytes.is_some());
+    killed.chain(full.map(|pod| Reason::DiskFull { pod: pod.name.clone(), is_shared: is_shared(pod) })).collect()
 }
 
 fn was_oom_killed(pod: &v1::Pod, now: Timestamp) -> bool {

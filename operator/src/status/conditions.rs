@@ -194,9 +194,14 @@ fn are_enough_pods_ready(input: &StatusInput<'_>) -> bool {
 /// The `Progressing` condition: the operator is changing the cluster, or waiting for something that needs no manual action.
 fn progressing(input: &StatusInput<'_>) -> ConditionValue {
     let plan = input.plan;
-    let manual_action_reason = plan.waiting.iter().find(|reason| reason.needs_help());
-    let (is_true, reason, message) = match (input.failed, manual_action_reason, &plan.action, plan.waiting.first())
-    {
+    // Once the advice for a lack of space has been followed, its outcome matters more.
+    let is_remedied = input.makes_changes() || plan.waiting.iter().any(concerns_more_space);
+    let is_current = |reason: &&Reason| {
+        !is_remedied || !matches!(reason, Reason::DiskFull { .. } | Reason::DiskTooSmall { .. })
+    };
+    let mut waiting = plan.waiting.iter().filter(is_current);
+    let manual_action_reason = waiting.clone().find(|reason| reason.needs_help());
+    let (is_true, reason, message) = match (input.failed, manual_action_reason, &plan.action, waiting.next()) {
         (Some(error), ..) => (false, error.code(), error.to_string()),
         (None, Some(reason), ..) => (false, reason.code(), reason.to_string()),
         // An action that only reapplies unchanged objects does not count as progress.
@@ -209,6 +214,20 @@ fn progressing(input: &StatusInput<'_>) -> ConditionValue {
         (None, None, _, None) => (false, "Settled", "the cluster matches the spec".to_owned()),
     };
     ConditionValue { type_: "Progressing", is_true, reason, message }
+}
+
+/// Whether a reason describes how volumes are enlarged or nodes are added, or why they are not.
+fn concerns_more_space(reason: &Reason) -> bool {
+    matches!(
+        reason,
+        Reason::ReplacingVolumes { .. }
+            | Reason::NoNewVolume { .. }
+            | Reason::SpreadLost { .. }
+            | Reason::VolumeGrowing { .. }
+            | Reason::JoinerSilent { .. }
+            | Reason::Move(_)
+            | Reason::Pacing
+    )
 }
 
 /// The `Degraded` condition: nodes are silent or sick, manual action is needed, the spec is invalid, or there is no usable ring.

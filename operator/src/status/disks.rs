@@ -11,11 +11,12 @@ const CHANGE_BYTES_MIN: i64 = 1 << 20;
 /// An unreachable node keeps its entry from `previous`.
 pub(super) fn disks(observed: &Observed, previous: Vec<NodeDisk>) -> Vec<NodeDisk> {
     let disk = |pod: &Pod| {
-        let Some(DiskUse { live_bytes, used_bytes, capacity_bytes }) = observed.disk_use(pod) else {
+        let Some(DiskUse { live_bytes, used_bytes, capacity_bytes, shared_bytes }) = observed.disk_use(pod) else {
             return previous.iter().find(|known| known.node == pod.name).cloned();
         };
         let [live_bytes, used_bytes, capacity_bytes] =
-            [live_bytes, used_bytes, capacity_bytes].map(|bytes| i64::try_from(bytes).unwrap_or(i64::MAX));
+            [live_bytes, used_bytes, shared_bytes.unwrap_or(capacity_bytes)]
+                .map(|bytes| i64::try_from(bytes).unwrap_or(i64::MAX));
         let leftover_bytes = i64::try_from(pod.serving()?.status.leftover_bytes).ok().filter(|&bytes| bytes > 0);
         Some(NodeDisk { node: pod.name.clone(), live_bytes, leftover_bytes, used_bytes, capacity_bytes })
     };

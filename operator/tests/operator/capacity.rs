@@ -29,7 +29,7 @@ fn cluster_using(used_bytes: u64) -> (Desired, Observed) {
         let used_bytes = if pod.ordinal == 0 { used_bytes } else { used_bytes / 2 };
         (node.status.disk_bytes_used, node.status.bytes) = (used_bytes, used_bytes / 2);
         // The file system is larger than the volume, as when several volumes share it. The volume's size is then the capacity.
-        node.status.disk_bytes_total = 500 * GIB;
+        (node.status.disk_bytes_total, node.status.disk_bytes_free) = (500 * GIB, 100 * GIB);
     }
     (world.desired, observed)
 }
@@ -59,6 +59,17 @@ fn status_reports_significant_changes_in_disk_use() {
     // An unreachable node keeps its last reported disk use.
     observed.pods[0].node = Observation::Unreachable("it is down".to_owned());
     assert_eq!(status_for(&observed).disk_use.as_deref(), Some("50%"));
+}
+
+#[test]
+fn disk_use_counts_only_the_space_that_other_files_leave() {
+    for (total_gib, free_gib, expected) in [(500, 0, "100%"), (500, 1, "50%"), (10, 0, "100%"), (10, 8, "10%")] {
+        let (_, mut observed) = cluster_using(GIB);
+        let Observation::Serving(node) = &mut observed.pods[0].node else { panic!() };
+        (node.status.disk_bytes_total, node.status.disk_bytes_free) = (total_gib * GIB, free_gib * GIB);
+        let status = compute_status(&observed, &Plan::default(), None, &mut resource_with_spec(&json!({})), 0);
+        assert_eq!(status.disk_use.as_deref(), Some(expected), "{free_gib} of {total_gib} GiB are free");
+    }
 }
 
 #[test]
@@ -134,4 +145,12 @@ fn volume_whose_replacement_is_blocked_grows_if_it_is_nearly_full() {
     assert_eq!(next_expansion(&desired, &observed), Some(("data-demo-0".to_owned(), 15)));
     observed.volumes[0].bytes = 15 << 30;
     assert_eq!(next_expansion(&desired, &observed), None, "the other volumes have room");
+}
+
+#[test]
+fn expansion_that_the_provider_cannot_supply_is_cancelled_by_a_lower_size() {
+    let (mut desired, mut observed) = cluster_using(GIB);
+    observed.volumes[0].bytes = 500 << 30;
+    desired.volume_bytes = 11 << 30;
+    assert_eq!(next_expansion(&desired, &observed), Some(("data-demo-0".to_owned(), 11)));
 }

@@ -140,7 +140,11 @@ impl Reason {
                     "PVC {volume} of {pod} is unreachable: {why}; the node will be replaced in {seconds_left} s"
                 )
             }
-            Self::DiskFull { pod } => write!(
+            Self::DiskFull { pod, is_shared: true } => write!(
+                f,
+                "other files have filled the file system of {pod}, so it serves only reads and deletions; free space there, because raising spec.storage.size adds none"
+            ),
+            Self::DiskFull { pod, is_shared: false } => write!(
                 f,
                 "the disk of {pod} is full, so it serves only reads and deletions; add nodes, delete keys or raise spec.storage.size"
             ),
