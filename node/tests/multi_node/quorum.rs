@@ -126,6 +126,37 @@ async fn writes_bypass_a_full_disk() {
     cluster.stop().await;
 }
 
+/// Other files fill the disks of an idle ring, so each node finds out only when it commits the write.
+#[tokio::test(start_paused = true)]
+async fn first_write_that_no_disk_has_room_for_gets_diskfull() {
+    let mut ring = super::virtual_time::VirtualRing::new();
+    ring.limits.disk_reserve_bytes = 1000;
+    ring.engines
+        .iter()
+        .for_each(|engine| engine.set_disk(DiskSpace { bytes_free: 1 << 20, bytes_total: 1 << 30 }));
+    ring.start().await;
+    let mut client = ring.client(0).await;
+    ring.engines.iter().for_each(|engine| engine.set_disk(DiskSpace { bytes_free: 0, bytes_total: 1 << 30 }));
+    let error = redis::Cmd::set("key", "value").exec_async(&mut client).await.unwrap_err();
+    assert_eq!(error.code(), Some("DISKFULL"), "{error}");
+    assert_eq!(super::virtual_time::query::<Option<String>>(&mut client, "GET key").await, None);
+}
+
+/// Only the coordinator's disk has room, so the write fails, but may still take effect.
+#[tokio::test(start_paused = true)]
+async fn write_that_one_disk_has_stored_does_not_get_diskfull() {
+    let mut ring = super::virtual_time::VirtualRing::new();
+    ring.limits.disk_reserve_bytes = 1000;
+    ring.engines
+        .iter()
+        .for_each(|engine| engine.set_disk(DiskSpace { bytes_free: 1 << 20, bytes_total: 1 << 30 }));
+    ring.start().await;
+    let mut client = ring.client(0).await;
+    ring.engines[1..].iter().for_each(|engine| engine.set_disk(DiskSpace { bytes_free: 0, bytes_total: 1 << 30 }));
+    let error = redis::Cmd::set("key", "value").exec_async(&mut client).await.unwrap_err();
+    assert!(error.code() == Some("CLUSTERDOWN") && error.to_string().contains("disk full"), "{error}");
+}
+
 /// A connection's consistency setting applies to every write: plain writes, read-modify-write commands, transactions and scripts.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_write_waits_for_the_quorum_that_its_connection_requests() {

@@ -65,6 +65,10 @@ struct State {
     failures: Vec<(MemberIndex, String)>,
     /// Members that cannot store the object, for example because their disk is full.
     refused: Vec<MemberIndex>,
+    /// The error of a member whose disk is full.
+    disk_full: Option<String>,
+    /// Whether any node may have stored the object, or a hint with it.
+    may_be_stored: bool,
     /// See [`Replication::future_timestamp`].
     future_timestamp: Hlc,
     /// Whether another replica has reported that the key is claimed.
@@ -85,9 +89,11 @@ enum Event {
     LeasesRevoked(MemberIndex),
     /// The fallback has durably stored a hint for the target.
     HintStored { target: MemberIndex, fallback: MemberIndex },
-    /// The fallback has failed to store the hint.
-    HintFailed { target: MemberIndex, fallback: MemberIndex, is_optional: bool },
-    /// A task has finished that does not count toward the quorum, such as storing a hint locally when no fallback is left.
+    /// The fallback has failed to store the hint or, unless `is_refused`, to respond.
+    HintFailed { target: MemberIndex, fallback: MemberIndex, is_optional: bool, is_refused: bool },
+    /// A hint that does not count toward the quorum was stored locally, because no fallback is left.
+    HintKept,
+    /// A task has finished without storing anything.
     NothingToCount,
     /// The member has a newer ring, with version `epoch`, in which the key's preference lists have changed.
     RingChanged { member: MemberIndex, epoch: u64 },
@@ -96,7 +102,7 @@ enum Event {
     /// The request failed. The member may or may not have stored the object.
     Failed { member: MemberIndex, reason: String },
     /// The member's storage has rejected the object, or has failed.
-    Refused { member: MemberIndex, reason: String },
+    Refused { member: MemberIndex, reason: String, is_full: bool },
     /// The stream to the member closed before the member responded.
     StreamClosed(MemberIndex),
 }
@@ -123,6 +129,8 @@ impl Replication {
             fallbacks_used: 0,
             failures: Vec::new(),
             refused: Vec::new(),
+            disk_full: None,
+            may_be_stored: false,
             future_timestamp: Hlc::default(),
             is_claimed: false,
             flush_time: None,
@@ -244,6 +252,7 @@ impl Replication {
     fn on_event(self: &Arc<Self>, event: Event) {
         let mut state = self.state.lock();
         state.outstanding -= 1;
+        state.may_be_stored |= event.may_have_stored();
         match event {
             Event::Stored { member, lease_holders, future_timestamp, is_claimed } => {
                 state.is_claimed |= is_claimed;
@@ -267,13 +276,14 @@ impl Replication {
                 state.quorum.add_result(target, Outcome::StoredByFallback(fallback));
             }
             // An optional hint is offered to only one fallback. In a long outage, all of them are at their limit.
-            Event::HintFailed { target, fallback, is_optional: true } => {
+            Event::HintFailed { target, fallback, is_optional: true, .. } => {
                 state.skipped_hints.push((target, fallback))
             }
             Event::HintFailed { target, .. } => self.request_another_hint(&mut state, target),
-            Event::NothingToCount => {}
+            Event::HintKept | Event::NothingToCount => {}
             Event::Failed { member, reason } => self.record_failure(&mut state, member, reason),
-            Event::Refused { member, reason } => {
+            Event::Refused { member, reason, is_full } => {
+                state.disk_full = is_full.then(|| reason.clone());
                 state.refused.push(member);
                 self.record_failure(&mut state, member, reason);
             }
@@ -443,7 +453,7 @@ impl Replication {
                 Err(ReplicaError::RingChanged) => {
                     Event::RingChanged { member, epoch: replication.cluster.ring.epoch() }
                 }
-                Err(error) => Event::Refused { member, reason: error.to_string() },
+                Err(error) => Event::Refused { member, reason: error.to_string(), is_full: false },
             }
         });
     }
@@ -456,6 +466,10 @@ impl Replication {
 
 impl State {
     fn unavailable_error(&self) -> RequestError {
+        // `DiskFull` promises that the write has no effect.
+        if let Some(reason) = self.disk_full.clone().filter(|_| !self.may_be_stored) {
+            return RequestError::DiskFull(reason);
+        }
         let missing: Vec<String> = self
             .quorum
             .members_without_copy_or_hint()
@@ -472,6 +486,13 @@ impl State {
 }
 
 impl Event {
+    fn may_have_stored(&self) -> bool {
+        !matches!(
+            self,
+            Self::Refused { is_full: true, .. } | Self::HintFailed { is_refused: true, .. } | Self::NothingToCount
+        )
+    }
+
     /// Converts a member's response to a `Store` request.
     fn from_store_response(member: MemberIndex, response: PeerResult) -> Self {
         match response {
@@ -480,8 +501,8 @@ impl Event {
             }
             Ok(reply::Result::StaleEpoch(stale)) => Self::RingChanged { member, epoch: stale.epoch },
             Ok(reply::Result::Failure(failure)) => match failure.code() {
-                failure::Code::DiskFull | failure::Code::Storage => {
-                    Self::Refused { member, reason: failure.message }
+                code @ (failure::Code::DiskFull | failure::Code::Storage) => {
+                    Self::Refused { member, reason: failure.message, is_full: code == failure::Code::DiskFull }
                 }
                 _ => Self::Failed { member, reason: failure.message },
             },
@@ -497,7 +518,10 @@ impl CommitListener for Replication {
         let Some(member) = self.local_copy_member else { return };
         self.on_event(match outcome {
             Ok(()) => self.local_stored_event(member),
-            Err(error) => Event::Refused { member, reason: error.to_string() },
+            Err(error) => {
+                let is_full = matches!(error, StorageError::DiskFull { .. });
+                Event::Refused { member, reason: error.to_string(), is_full }
+            }
         });
     }
 }

@@ -75,7 +75,7 @@ impl Replication {
         let on_reply = move |response: PeerResult| {
             replication.on_event(match response {
                 Ok(reply::Result::Stored(_)) => Event::HintStored { target, fallback },
-                _ => Event::HintFailed { target, fallback, is_optional },
+                reply => Event::HintFailed { target, fallback, is_optional, is_refused: reply.is_ok() },
             });
         };
         let placement_epoch = state.installed.view.placement_epoch(self.token);
@@ -106,9 +106,10 @@ impl Replication {
             };
             match (is_stored, as_fallback) {
                 (true, Some(fallback)) => Event::HintStored { target, fallback },
-                (false, Some(fallback)) => Event::HintFailed { target, fallback, is_optional },
+                (false, Some(fallback)) => Event::HintFailed { target, fallback, is_optional, is_refused: true },
                 // The member already counts as failed. The hint only serves for later delivery.
-                (_, None) => Event::NothingToCount,
+                (true, None) => Event::HintKept,
+                (false, None) => Event::NothingToCount,
             }
         });
     }
