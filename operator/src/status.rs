@@ -234,10 +234,28 @@ fn phase(input: &StatusInput<'_>, health: &Health) -> &'static str {
         Some(_) if !health.impairments.is_empty() || input.plan.waiting.iter().any(Reason::needs_help) => {
             "Degraded"
         }
+        Some(_) if starting(input.cluster, input.observed).is_some() => {
+            if previous_phase(input.cluster) == Some("Creating") { "Creating" } else { "Updating" }
+        }
         Some(_) if input.makes_changes() || input.failed.is_some() || !input.plan.waiting.is_empty() => "Updating",
         Some(_) if build::is_following(input.cluster) => "Following",
         Some(_) => "Running",
     }
+}
+
+fn previous_phase(cluster: &KeyValueCluster) -> Option<&str> {
+    cluster.status.as_ref()?.phase.as_deref()
+}
+
+/// Describes a member that keeps the cluster from becoming `Ready`: the Service does not use it yet, or it lacks a connection. Once the
+/// cluster is `Ready`, only a lasting fault changes that.
+pub(crate) fn starting(cluster: &KeyValueCluster, observed: &Observed) -> Option<String> {
+    let ring = observed.ring().filter(|_| !matches!(previous_phase(cluster), Some("Running" | "Following")))?;
+    member_pods(observed, ring).find_map(|pod| match (pod.ready, pod.serving()?.status.unreachable.len()) {
+        (false, _) => Some(format!("{} is not ready", pod.name)),
+        (true, 0) => None,
+        (true, count) => Some(format!("{} cannot reach {count} members", pod.name)),
+    })
 }
 
 /// Returns whether partitions are moving, or members are joining or leaving.

@@ -1,6 +1,9 @@
 //! Upgrades a cluster under load while one pod gets too little CPU time, before and after its restart.
 
-use crate::harness::{Failures, WAIT_TIMEOUT, clean_up, cluster, load, node_process, verify, wait_for_condition};
+use crate::harness::{
+    Failures, WAIT_TIMEOUT, clean_up, cluster, fresh_namespace, load, manifest, node_process, verify,
+    wait_for_condition,
+};
 use annulus_tests::kvc::{Kvc, kubectl_ok};
 use anyhow::ensure;
 use kube::ResourceExt;
@@ -85,4 +88,33 @@ impl Drop for ResumeOnDrop {
     fn drop(&mut self) {
         let _ = kill(self.0, Signal::SIGCONT);
     }
+}
+
+#[tokio::test]
+#[ignore = "needs a Kubernetes: make e2e"]
+async fn cluster_that_is_created_while_dns_is_down_is_not_ready_and_says_why() -> anyhow::Result<()> {
+    crate::hosts::require_local()?;
+    let set_dns_port = async |port: u16| {
+        let patch = format!(r#"[{{"op": "replace", "path": "/ports/0/port", "value": {port}}}]"#);
+        kubectl_ok(&["-n", "kube-system", "patch", "endpointslice/kube-dns-1", "--type=json", "-p", &patch], "")
+            .await
+    };
+    fresh_namespace("no-dns").await?;
+    let kvc = Kvc::new(kube::Client::try_default().await?, "no-dns", "kv");
+    set_dns_port(54).await?;
+    let explained = async {
+        kvc.apply(&manifest("kv", "replicas: 3")).await?;
+        let wait = ["-n", "no-dns", "wait", "--for=condition=Ready", "kvc/kv", "--timeout=30s"];
+        ensure!(kubectl_ok(&wait, "").await.is_err(), "the cluster was ready");
+        wait_for_condition(&kvc, "Ready", "kv-0 is sick: it cannot connect to any member").await?;
+        wait_for_condition(&kvc, "Ready", "lookup").await?;
+        let log = kubectl_ok(&["-n", "no-dns", "logs", "kv-0"], "").await?;
+        ensure!(log.contains("lookup"), "{log}");
+        Ok(())
+    };
+    let explained = explained.await;
+    set_dns_port(53).await?;
+    explained?;
+    kvc.wait_until_settled(3, WAIT_TIMEOUT).await?;
+    clean_up(&kvc).await
 }

@@ -72,7 +72,7 @@ pub fn explain(resource: &Resource, ring: Option<&Ring>, events: &[ClusterEvent]
 fn describe_phase(phase: &str) -> &'static str {
     match phase {
         "Running" => "the cluster matches the spec",
-        "Creating" => "its first nodes are starting; the ring is created once all of them respond",
+        "Creating" => "its first nodes are starting; it is ready once all of them respond and are connected",
         "Updating" => "pods or objects are being updated to match the spec; no data is moving",
         "Restoring" => "a backup is being restored; the Service accepts clients afterwards",
         "Following" => {

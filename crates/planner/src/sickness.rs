@@ -12,6 +12,8 @@ impl Pod {
     #[must_use]
     pub fn symptoms(&self) -> Vec<Symptom> {
         let mut symptoms = self.serving().map(|node| node.status.symptoms.clone()).unwrap_or_default();
+        // Without peers, no clock can be confirmed.
+        symptoms.retain(|symptom| symptom.reason != "ClockUnconfirmed" || !self.reports(&["Isolated"]));
         // A node reports slowness only if enough of its peers are healthy.
         if self.has_hung_commit() && !self.reports(&["SlowCommits"]) {
             symptoms

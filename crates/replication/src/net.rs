@@ -200,7 +200,8 @@ pub fn tcp_connector() -> Connector {
 pub fn with_timeout(timeout: Duration, connect: Connector) -> Connector {
     Arc::new(move |address: String| {
         let connecting = connect(address);
-        Box::pin(async move { tokio::time::timeout(timeout, connecting).await? })
+        let timed_out = |_| io::Error::new(io::ErrorKind::TimedOut, "the name lookup or the connection timed out");
+        Box::pin(async move { tokio::time::timeout(timeout, connecting).await.map_err(timed_out)? })
     })
 }
 

@@ -87,6 +87,16 @@ async fn node_that_cannot_open_connections() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn isolated_node_names_the_error_of_its_connections() {
+    let ring = start(3).await;
+    ring.network.cannot_connect.send_modify(|nodes| nodes.push(0));
+    load(&ring, &[1], SECOND, 20 * SECOND).await;
+    let status =
+        ring.control(0).await.status(annulus_proto::v1::StatusRequest::default()).await.unwrap().into_inner();
+    assert!(status.symptoms[0].message.contains("stopped responding"), "{:?}", status.symptoms);
+}
+
+#[tokio::test(start_paused = true)]
 async fn node_with_one_cut_link() {
     let cut = |ring: &VirtualRing, node| {
         let peer = node + ring.engines.len() / 2;

@@ -111,6 +111,7 @@ async fn reconcile_cluster(operator: &Operator, cluster: &KeyValueCluster) -> Re
     };
     // `plan.waiting` lists why other work has to wait. A persistent reason lasts until an administrator makes a change.
     let is_busy = plan.action.is_some() || plan.waiting.iter().any(|reason| !reason.is_persistent());
+    let is_busy = is_busy || crate::status::starting(cluster, &snapshot.observed).is_some();
     plan.waiting.extend(snapshot.problems.iter().cloned());
     let rejection_error = record_rejections(operator, &executor, [&applied, &repaired]);
     let may_write = applied.is_ok() && !cluster.spec.paused;

@@ -5,7 +5,7 @@
 
 mod placement;
 
-use super::{Health, StatusInput, responding};
+use super::{Health, StatusInput, responding, starting};
 use crate::crd::{AuthMode, DATA_LOST, HIBERNATED, RebalanceStatus};
 use crate::users::tenants::{self, TenantProblem};
 use crate::validate::{has_only_manual_backups, ineffective_fields, quorums};
@@ -82,7 +82,9 @@ fn ready(input: &StatusInput<'_>, health: &Health, phase: &'static str) -> Condi
         (None, "Restoring") if let Some(reason) = clients_blocked_reason(input) => {
             (false, reason.code(), reason.to_string())
         }
-        (None, "Degraded") if !health.impairments.is_empty() && progressing(input).reason == "Settled" => {
+        (None, "Degraded")
+            if !health.impairments.is_empty() && matches!(progressing(input).reason, "Settled" | "Connecting") =>
+        {
             (false, phase, health.impairments.join("; "))
         }
         (None, _) => (false, phase, progressing(input).message),
@@ -169,6 +171,9 @@ fn available(input: &StatusInput<'_>, health: &Health) -> ConditionValue {
         None => (false, "NoRing", "there is no usable ring".to_owned()),
         Some(_) if let Some(outage) = outage(input, health) => (false, "PartitionsWithoutQuorum", outage),
         Some(_) if let Some(reason) = clients_blocked_reason(input) => (false, reason.code(), reason.to_string()),
+        Some(_) if !input.observed.pods.iter().any(|pod| pod.ready) => {
+            (false, "Connecting", "the Service has no ready pod".to_owned())
+        }
         Some(_) if build::is_following(input.cluster) => (false, "Following", standby_message(input)),
         Some(ring) if ring.policy.read_only => {
             (false, "ReadOnly", "nodes refuse writes until the operator has published the next ring".to_owned())
@@ -211,6 +216,9 @@ fn progressing(input: &StatusInput<'_>) -> ConditionValue {
         }
         (None, None, _, Some(reason)) => (true, reason.code(), reason.to_string()),
         (None, None, _, None) if let Some(invalid) = input.invalid => (false, "SpecRefused", invalid.to_string()),
+        (None, None, _, None) if let Some(why) = starting(input.cluster, input.observed) => {
+            (true, "Connecting", why)
+        }
         (None, None, _, None) => (false, "Settled", "the cluster matches the spec".to_owned()),
     };
     ConditionValue { type_: "Progressing", is_true, reason, message }

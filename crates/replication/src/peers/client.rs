@@ -81,6 +81,8 @@ pub struct Peer {
     bulk: OnceCell<Channel>,
     /// Whether a stream is open and its handshake is complete.
     has_stream: AtomicBool,
+    /// Why the last attempt to open a stream has failed. `None` once one has succeeded.
+    pub(super) connect_error: parking_lot::Mutex<Option<String>>,
     /// The peer's handshake on the most recent stream.
     hello: parking_lot::Mutex<Hello>,
     /// Whether the peer is shutting down. It replies to outstanding requests, and is sent no new ones.
@@ -119,6 +121,7 @@ impl Peer {
             pending: PendingRequests::default(),
             bulk: OnceCell::new(),
             has_stream: AtomicBool::new(false),
+            connect_error: parking_lot::Mutex::default(),
             hello: parking_lot::Mutex::default(),
             leaving: AtomicBool::new(false),
             is_sending_parts: AtomicBool::new(false),
@@ -382,7 +385,8 @@ async fn maintain_stream(peer: &Arc<Peer>, peers: &Arc<Peers>) {
     loop {
         let result = run_stream(peer, peers).await;
         if peer.has_stream() {
-            tracing::info!(peer = peer.name, "peer is unreachable");
+            let error = result.as_ref().err().map(ToString::to_string);
+            tracing::info!(peer = peer.name, error, "peer is unreachable");
             *peer.connect_deadline.lock() = Instant::now() + RECONNECT_WAIT_MAX;
             peer.has_stream.store(false, Ordering::Release);
             peer.leaving.store(false, Ordering::Release);
@@ -391,9 +395,10 @@ async fn maintain_stream(peer: &Arc<Peer>, peers: &Arc<Peers>) {
             let has_shut_down = matches!(result, Err(StreamError::ShutDown));
             peer.fail_all(if has_shut_down { &PeerError::Down } else { &PeerError::Lost });
             backoff = BACKOFF_MIN;
-        }
-        if let Err(error) = result {
-            tracing::debug!(peer = peer.name, address = peer.address, %error, "cannot connect to peer");
+        } else if let Err(error) = result.map_err(|error| error.to_string())
+            && peer.connect_error.lock().replace(error.clone()).as_ref() != Some(&error)
+        {
+            tracing::info!(peer = peer.name, address = peer.address, error, "cannot connect to peer");
         }
         // Add jitter, so that nodes that disconnected together do not all reconnect at the same moment.
         peer.probe.back_off(backoff.mul_f64(rand::random_range(0.5..1.0))).await;
@@ -436,6 +441,7 @@ async fn run_stream(peer: &Arc<Peer>, peers: &Arc<Peers>) -> Result<(), StreamEr
     let Stream { mut incoming, outgoing, hello, standing, epochs } = open_or_fail_queued(peer, peers).await?;
     let idle_mode = IdleMode::for_peer(hello.supports_slow_heartbeats);
     *peer.hello.lock() = hello;
+    *peer.connect_error.lock() = None;
     peer.health.record_connect(idle_mode);
     peer.probe.record_response();
     peer.has_stream.store(true, Ordering::Release);

@@ -41,7 +41,7 @@ impl Peers {
             ("ClockUnconfirmed", when(clock.is_unconfirmed, "no majority of the members has confirmed its clock")),
             ("WrongClock", when(clock.is_overruled, "its host's clock is wrong, so it uses the majority's time")),
             ("MissingLinks", missing_links(&peers, &unlinked)),
-            ("Isolated", when(is_isolated, "it cannot connect to any member")),
+            ("Isolated", is_isolated.then(|| cannot_connect("any member", peers.iter()))),
         ]
     }
 }
@@ -58,7 +58,13 @@ fn missing_links(peers: &[Arc<Peer>], unlinked: &[u32]) -> Option<String> {
     names.sort_unstable();
     let others = if names.len() > NAMES_MAX { " and others" } else { "" };
     names.truncate(NAMES_MAX);
-    (!names.is_empty()).then(|| format!("it cannot connect to {}{others}", names.join(", ")))
+    (!names.is_empty()).then(|| cannot_connect(&(names.join(", ") + others), peers.iter().filter(is_missing)))
+}
+
+/// Describes failed connections, with one of their errors.
+fn cannot_connect<'a>(names: &str, peers: impl Iterator<Item = &'a Arc<Peer>>) -> String {
+    let error = peers.filter_map(|peer| peer.connect_error.lock().clone()).min();
+    format!("it cannot connect to {names}{}", error.map(|error| format!(": {error}")).unwrap_or_default())
 }
 
 /// Whether one of the peers can connect to a member.
