@@ -166,13 +166,25 @@ fn adoption_event(cluster: &str, ring: &Ring, from: Uuid, observed: &Observed) -
     normal("VolumesAdopted", note)
 }
 
-/// Says why data moves, given the numbers of members before and after.
-pub(crate) fn rebalance_purpose<T: Display + PartialEq>(observed: &Observed, from: T, to: T) -> String {
+/// Says why data moves towards the target of `ring`, given the numbers of members before and after.
+pub(crate) fn rebalance_purpose<T: Display + PartialEq>(
+    observed: &Observed,
+    ring: Option<&Ring>,
+    from: T,
+    to: T,
+) -> String {
     let rebuilt: Vec<&str> = observed.members_to_rebuild().map(|member| member.name.as_str()).collect();
-    match (from == to, rebuilt.is_empty()) {
-        (false, _) => format!("from {from} to {to} members"),
-        (true, false) => format!("rebuilding {}", rebuilt.join(", ")),
-        (true, true) => format!("moving replicas among {to} members"),
+    let factor = ring.filter(|_| rebuilt.is_empty()).and_then(|ring| {
+        let mut lengths = observed.ring()?.partitions.iter().map(|placement| placement.preference.len());
+        let old = lengths.find(|length| *length != usize::from(ring.quorums.n))?;
+        Some(format!("replication factor from {old} to {}", ring.quorums.n))
+    });
+    match (from == to, factor) {
+        (false, Some(factor)) => format!("from {from} to {to} members, {factor}"),
+        (false, None) => format!("from {from} to {to} members"),
+        (true, Some(factor)) => factor,
+        (true, None) if rebuilt.is_empty() => format!("moving replicas among {to} members"),
+        (true, None) => format!("rebuilding {}", rebuilt.join(", ")),
     }
 }
 
@@ -200,8 +212,9 @@ fn rebalance_events(ring: &Ring, has_new_target: bool, observed: &Observed) -> V
     let before = observed.ring();
     if has_new_target && let Some(target) = &ring.target {
         let from = before.map_or(0, staying_members);
-        let purpose = rebalance_purpose(observed, from, staying_members(ring));
-        let started = normal("RebalanceStarted", format!("{purpose}, {} replica moves", target.replica_moves));
+        let purpose = rebalance_purpose(observed, Some(ring), from, staying_members(ring));
+        let moves = (target.replica_moves > 0).then(|| format!(", {} replica moves", target.replica_moves));
+        let started = normal("RebalanceStarted", purpose + &moves.unwrap_or_default());
         let is_scaling_in = staying_members(ring) < from;
         return [started].into_iter().chain(spread_warning(ring, observed).filter(|_| is_scaling_in)).collect();
     }

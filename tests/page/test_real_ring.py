@@ -86,6 +86,8 @@ def test_moving_partitions(page: Page, ring: LocalRing, check_layout: Callable[[
     page.fill("#key", "greeting")
     ring.run("scale", "5", "--no-wait")
     expect(page.locator("#state")).to_have_text(re.compile(r"Moving data: [3-9]\d"))
+    page.reload()
+    assert re.search(r"Moving data: [3-9]\d", page.locator("#state:has-text('Moving')").inner_text())
     expect(page.locator("#ring .moving")).to_be_visible()
     expect(page.locator("tr", has_text="node-4").locator(".flow")).to_contain_text("KiB/s")
     check_layout("moving")

@@ -4675,7 +4675,7 @@ spec:
                 nullable: true
                 properties:
                   blockedBy:
-                    description: What the rebalance is currently waiting for.
+                    description: What the rebalance is waiting for, other than copying.
                     items:
                       type: string
                     type: array
@@ -4690,7 +4690,7 @@ spec:
                     format: int64
                     type: integer
                   bytesMoved:
-                    description: Bytes copied so far, as reported by the receiving nodes.
+                    description: Bytes copied so far. Keys that clients write during the move need no copying.
                     format: int64
                     type: integer
                   bytesTotal:

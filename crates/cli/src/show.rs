@@ -61,12 +61,11 @@ pub fn outage(status: &KeyValueClusterStatus) -> Option<&str> {
 
 /// Formats the progress of a rebalance, starting with a line break.
 fn format_rebalance(rebalance: &RebalanceStatus) -> String {
-    let RebalanceStatus { from, to, partitions_left, bytes_moved, bytes_total, bytes_minimum, .. } = rebalance;
+    let RebalanceStatus { from, to, partitions_left, bytes_moved, bytes_total, .. } = rebalance;
     let nodes = if from == to { format!("among {to}") } else { format!("{from} -> {to}") };
     let (eta, progress) = (or_dash(rebalance.eta.as_ref()), progress_bar(rebalance));
     format!(
-        "\nrebalance {nodes} nodes: {partitions_left} partitions left, {bytes_moved} of {bytes_total} bytes moved \
-         (at least {bytes_minimum}), eta {eta}\n{progress}"
+        "\nrebalance {nodes} nodes: {partitions_left} partitions left, {bytes_moved} of {bytes_total} bytes moved, eta {eta}\n{progress}"
     )
 }
 

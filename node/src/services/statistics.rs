@@ -124,6 +124,7 @@ impl Statistics {
             keys_including_unreachable,
             database,
             symptoms: self.peers.symptoms(),
+            copied_partitions: metrics.map_or(0, |_| self.copier.copied_partitions()),
             requests: metrics.map(FrontEndMetrics::requests),
             latency_buckets: metrics.map(|metrics| metrics.latency_buckets().into()).unwrap_or_default(),
         }

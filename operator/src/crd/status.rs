@@ -216,7 +216,7 @@ pub struct RebalanceStatus {
     pub to: i32,
     /// Number of partitions that still have to move.
     pub partitions_left: i32,
-    /// Bytes copied so far, as reported by the receiving nodes.
+    /// Bytes copied so far. Keys that clients write during the move need no copying.
     pub bytes_moved: i64,
     /// Total bytes to move, estimated from the data size when the rebalance started.
     pub bytes_total: i64,
@@ -225,7 +225,7 @@ pub struct RebalanceStatus {
     /// Estimated time remaining at the average rate so far, such as `2m30s`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub eta: Option<String>,
-    /// What the rebalance is currently waiting for.
+    /// What the rebalance is waiting for, other than copying.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub blocked_by: Vec<String>,
     /// Bytes stored on all nodes when the rebalance started.

@@ -262,7 +262,7 @@ fn rebalancing(input: &StatusInput<'_>, rebalance: Option<&RebalanceStatus>) -> 
         None => (false, "Settled", "no partitions are moving".to_owned()),
         Some(rebalance) => {
             let RebalanceStatus { from, to, partitions_left, .. } = rebalance;
-            let purpose = events::rebalance_purpose(input.observed, from, to);
+            let purpose = events::rebalance_purpose(input.observed, input.ring, from, to);
             (true, "Moving", format!("{purpose}, {partitions_left} partitions left"))
         }
     };

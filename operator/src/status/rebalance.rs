@@ -9,10 +9,11 @@
 use super::{StatusInput, to_i32};
 use crate::crd::{KeyValueClusterStatus, LastRebalance, NodeDisk, RebalanceStatus};
 use crate::validate::copy_bytes_per_second;
-use annulus_planner::{Observed, Pod};
+use annulus_planner::{Observed, Pod, Reason};
 use dynamo::moves;
-use dynamo::ring::{MemberState, Ring, Target};
+use dynamo::ring::{MemberState, Placement, Ring, Target};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use std::collections::BTreeSet;
 
 /// Returns the rebalance in progress and the last finished one. `previous` is the status before this reconcile.
 pub(super) fn rebalance(
@@ -52,7 +53,6 @@ fn progress_status(
     target: &Target,
     current: Option<&RebalanceStatus>,
 ) -> RebalanceStatus {
-    let progress = moves::progress(ring);
     let bytes_moved = bytes_copied(input.observed, target.epoch);
     let started_at = current.and_then(|current| current.started_at.clone()).unwrap_or(Time(input.now));
     let from = current.map_or_else(|| members_before(input, ring), |current| current.from);
@@ -73,15 +73,48 @@ fn progress_status(
         since: to_i64(target.epoch),
         from,
         to: to_i32(ring.members.iter().filter(|member| member.state != MemberState::Leaving).count()),
-        partitions_left: to_i32(progress.left),
+        partitions_left: to_i32(partitions_left(input.observed, ring)),
         bytes_moved: to_i64(bytes_moved),
         bytes_total,
         bytes_minimum,
         eta: eta(input.now.as_second() - started_at.0.as_second(), bytes_done, bytes_left),
-        blocked_by: input.plan.waiting.iter().map(ToString::to_string).collect(),
+        blocked_by: input
+            .plan
+            .waiting
+            .iter()
+            .filter(|reason| is_obstacle(reason))
+            .map(ToString::to_string)
+            .collect(),
         bytes_before,
         started_at: Some(started_at),
     }
+}
+
+/// Counts the partitions that some node still has to copy. The ring alone changes only when a whole wave is complete.
+fn partitions_left(observed: &Observed, ring: &Ring) -> usize {
+    let mut synced = BTreeSet::new();
+    for node in observed.pods.iter().filter_map(Pod::serving) {
+        let Some(member) = ring.member_by_incarnation(node.incarnation) else { continue };
+        synced.extend(node.status.synced.iter().map(|done| (member.index, done.partition, done.placement_epoch)));
+    }
+    let is_copied = |(partition, placement): &(u32, &Placement)| {
+        let has_copy =
+            |member| !placement.must_sync(member) || synced.contains(&(member, *partition, placement.epoch));
+        placement.pending.is_some() && placement.replicas().into_iter().all(has_copy)
+    };
+    moves::progress(ring).left.saturating_sub((0..).zip(&ring.partitions).filter(is_copied).count())
+}
+
+/// Whether a reason holds up a rebalance. The others are its normal steps, or wait for its end.
+fn is_obstacle(reason: &Reason) -> bool {
+    !matches!(
+        reason,
+        Reason::Move(moves::Reason::Copying { is_responding: true, error: None, .. })
+            | Reason::Pacing
+            | Reason::NoProof { .. }
+            | Reason::ReplacingVolumes { .. }
+            | Reason::RolloutNeeds { .. }
+    )
 }
 
 fn finished_status(input: &StatusInput<'_>, rebalance: &RebalanceStatus) -> LastRebalance {

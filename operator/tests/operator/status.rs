@@ -4,6 +4,7 @@
 //! reconciliation, and `converge` ticks until the cluster matches the spec. A `silent` pod does not respond. The *ring* assigns the
 //! data, in *partitions*, to the nodes. It has a `target` while it is being rebalanced.
 
+mod progress;
 mod restores;
 mod security;
 

@@ -53,6 +53,8 @@ struct Scaling {
     seconds: f64,
     bytes_moved: i64,
     /// An estimate of the fewest bytes that must move to balance the new number of nodes.
+    /// The size of the replicas that were assigned to other nodes. Clients write part of that directly to the new replicas.
+    bytes_assigned: i64,
     bytes_minimum: i64,
 }
 
@@ -101,10 +103,12 @@ async fn scale(kvc: &Kvc, from: i32, to: i32, timeout: Duration, counters: &Coun
     println!("kubectl scale kvc/{} --replicas={to}   (reads and writes continue)", kvc.name);
     let start = Instant::now();
     kvc.scale(to).await?;
-    let mut last_line = String::new();
+    let (mut last_line, mut bytes_assigned) = (String::new(), 0);
     let description = format!("settled with {to} nodes");
     let cluster = kvc
         .wait_until(&description, timeout, |cluster| {
+            let rebalance = cluster.status.as_ref().and_then(|status| status.rebalance.as_ref());
+            bytes_assigned = rebalance.map_or(bytes_assigned, |rebalance| rebalance.bytes_total);
             let line = progress_line(cluster, counters);
             if line != last_line {
                 println!("{:6.1} s  {line}", start.elapsed().as_secs_f64());
@@ -122,6 +126,7 @@ async fn scale(kvc: &Kvc, from: i32, to: i32, timeout: Duration, counters: &Coun
         to,
         seconds: start.elapsed().as_secs_f64(),
         bytes_moved: rebalance.bytes_moved,
+        bytes_assigned,
         bytes_minimum: rebalance.bytes_minimum,
     })
 }
@@ -143,13 +148,13 @@ fn progress_line(cluster: &KeyValueCluster, counters: &Counters) -> String {
     );
     if let Some(rebalance) = status.rebalance {
         line.push_str(&format!(
-            "; {} partitions left, {:.1} MB moved (at least {:.1} MB must move in total)",
+            "; {} partitions left, {:.1} of at most {:.1} MB copied",
             rebalance.partitions_left,
             rebalance.bytes_moved as f64 / 1e6,
-            rebalance.bytes_minimum as f64 / 1e6
+            rebalance.bytes_total as f64 / 1e6
         ));
         if let Some(reason) = rebalance.blocked_by.first() {
-            line.push_str(&format!("; blocked: {reason}"));
+            line.push_str(&format!("; waiting: {reason}"));
         }
     }
     line
@@ -160,7 +165,7 @@ fn count(counter: &AtomicU64) -> u64 {
 }
 
 fn moved_to_minimum_ratio(scaling: &Scaling) -> f64 {
-    scaling.bytes_moved as f64 / (scaling.bytes_minimum as f64).max(1.0)
+    scaling.bytes_moved.max(scaling.bytes_assigned) as f64 / (scaling.bytes_minimum as f64).max(1.0)
 }
 
 fn report(ledger: &Ledger, counters: &Counters, scalings: &[Scaling], tally: Tally, elapsed: Duration) {

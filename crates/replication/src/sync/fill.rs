@@ -121,6 +121,13 @@ impl PartitionCopier {
         Ok(Arc::new(Self { puller, state: Mutex::new(State { moved, ..State::default() }) }))
     }
 
+    /// Counts the partitions that this node has copied, but does not serve yet.
+    #[must_use]
+    pub fn copied_partitions(&self) -> u32 {
+        let assigned = self.assigned_moves();
+        u32::try_from(assigned.intersection(&self.state.lock().synced).count()).unwrap_or(u32::MAX)
+    }
+
     /// Returns the current progress.
     #[must_use]
     pub fn progress(&self) -> CopyProgress {

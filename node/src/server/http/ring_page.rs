@@ -145,7 +145,12 @@ pub(super) fn describe(
         }
     };
     let members: Vec<MemberRow> = ring.members.iter().map(row).collect();
-    let progress = moves::progress(ring);
+    // The ring counts copies only when their wave is complete. The last one counts only then.
+    let flows = flows(ring);
+    let wave_copies: usize = flows.iter().map(|flow| flow.partitions).sum();
+    let copied: usize = stats.iter().map(|stats| stats.copied_partitions as usize).sum();
+    let copies_left =
+        moves::progress(ring).replica_moves_left.saturating_sub(copied.min(wave_copies.saturating_sub(1)));
     RingPage {
         node: overview.name.clone(),
         epoch: ring.epoch,
@@ -157,11 +162,11 @@ pub(super) fn describe(
         without_quorum: without_quorum(ring, &members),
         latency_bounds_micros: &BUCKET_MICROS,
         members,
-        flows: flows(ring),
+        flows,
         rebalance: ring.target.as_ref().map(|target| Rebalance {
             target_epoch: target.epoch,
             copies: usize::try_from(target.replica_moves).unwrap_or(usize::MAX),
-            copies_left: progress.replica_moves_left,
+            copies_left,
         }),
     }
 }

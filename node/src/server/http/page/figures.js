@@ -12,8 +12,6 @@ class Samples {
   #recent = [];
   /** @type {Sample | undefined} The first sample of the current rebalance. */
   #rebalanceStart;
-  /** @type {Sample | undefined} The first sample with the current number of copies left. */
-  #waveStart;
 
   /** @param {Ring} ring */
   add(ring) {
@@ -21,7 +19,6 @@ class Samples {
     const recent = this.#recent.filter(({ seconds }) => sample.seconds - seconds <= RATE_WINDOW_SECONDS);
     this.#recent = [...recent, sample].slice(-SAMPLES_MAX);
     if (ring.rebalance?.target_epoch !== this.#rebalanceStart?.ring.rebalance?.target_epoch) this.#rebalanceStart = sample;
-    if (ring.rebalance?.copies_left !== this.#waveStart?.ring.rebalance?.copies_left) this.#waveStart = sample;
   }
 
   /**
@@ -50,31 +47,17 @@ class Samples {
     return {};
   }
 
-  /** The ring counts copies only when their wave is complete, so this subtracts an estimate for the bytes that have arrived since. */
-  #copiesLeft() {
-    const [first, wave, last] = [this.#rebalanceStart?.ring, this.#waveStart?.ring, this.#recent.at(-1)?.ring];
-    if (!first || !wave || !last?.rebalance) return 0;
-    const received = last.members.map(({ name, figures: now }) => {
-      const then = wave.members.find(member => member.name === name)?.figures;
-      return now ? Math.max(0, now.moved_bytes - (then?.moved_bytes ?? 0)) : 0;
-    });
-    const bytesPerCopy = sum(first.members.map(({ figures }) => figures?.bytes ?? 0)) / (first.partitions * first.quorums[0]);
-    // The last copy counts only when the ring confirms it.
-    const estimateMax = Math.max(0, sum(last.flows.map(flow => flow.partitions)) - 1);
-    return last.rebalance.copies_left - (bytesPerCopy ? Math.min(sum(received) / bytesPerCopy, estimateMax) : 0);
-  }
-
-  /** Estimates the progress of the rebalance, from 0 to 1. */
+  /** Returns the progress of the rebalance, from 0 to 1. */
   fractionMoved() {
-    const copies = this.#recent.at(-1)?.ring.rebalance?.copies;
-    return copies ? Math.max(0, 1 - this.#copiesLeft() / copies) : 0;
+    const rebalance = this.#recent.at(-1)?.ring.rebalance;
+    return rebalance?.copies ? Math.max(0, 1 - rebalance.copies_left / rebalance.copies) : 0;
   }
 
   /** Estimates the remaining time of the rebalance, from its progress since the page first saw it. */
   secondsLeft() {
     const [first, last] = [this.#rebalanceStart, this.#recent.at(-1)];
     if (!first?.ring.rebalance || !last?.ring.rebalance) return undefined;
-    const left = this.#copiesLeft();
+    const left = last.ring.rebalance.copies_left;
     const done = first.ring.rebalance.copies_left - left;
     return done > 0 ? (last.seconds - first.seconds) * left / done : undefined;
   }
