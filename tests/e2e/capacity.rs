@@ -15,15 +15,15 @@ const VOLUME_BYTES: u64 = 4_000_000_000;
 const BULK_TIMEOUT: Duration = Duration::from_secs(1800);
 
 /// A block device that is backed by a file. The kubelet formats and mounts the device, and `drop` detaches it.
-struct LoopDevice {
-    path: String,
+pub struct LoopDevice {
+    pub path: String,
     _image: tempfile::NamedTempFile,
 }
 
 impl LoopDevice {
-    fn new() -> anyhow::Result<Self> {
+    pub fn new(bytes: u64) -> anyhow::Result<Self> {
         let image = tempfile::NamedTempFile::new()?;
-        image.as_file().set_len(VOLUME_BYTES)?;
+        image.as_file().set_len(bytes)?;
         let attached = Command::new("losetup").args(["--find", "--show"]).arg(image.path()).output()?;
         ensure!(attached.status.success(), "losetup: {}", String::from_utf8_lossy(&attached.stderr));
         Ok(Self { path: String::from_utf8(attached.stdout)?.trim().to_owned(), _image: image })
@@ -71,7 +71,7 @@ fn disk_use(address: &str) -> anyhow::Result<[u64; 3]> {
 async fn scaling_out_frees_full_volumes_and_writes_resume() -> anyhow::Result<()> {
     fresh_namespace(NAME).await?;
     delete_volumes().await?;
-    let devices = (0..6).map(|_| LoopDevice::new()).collect::<anyhow::Result<Vec<_>>>()?;
+    let devices = (0..6).map(|_| LoopDevice::new(VOLUME_BYTES)).collect::<anyhow::Result<Vec<_>>>()?;
     let volumes: Vec<String> =
         devices.iter().enumerate().map(|(number, device)| device.volume_manifest(number)).collect();
     kubectl_ok(&["apply", "-f", "-"], &volumes.join("---\n")).await?;

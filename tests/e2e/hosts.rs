@@ -92,15 +92,18 @@ pub async fn pods_by_host(kvc: &Kvc) -> anyhow::Result<BTreeMap<String, Vec<Stri
     Ok(hosts)
 }
 
-/// Runs the local cluster's `node.sh`. This test runs inside the cluster's network namespace, but the script must run outside
-/// it. `nsenter` therefore starts the script in the namespaces of the process `ANNULUS_OUTSIDE_PID`.
 async fn run_node_script(action: &str, name: &str) -> anyhow::Result<()> {
     let script = std::path::absolute("cluster/node.sh")?;
+    run_outside(&[&script.to_string_lossy(), action, name]).await
+}
+
+/// Runs a command where the hosts run. This test runs inside the cluster's network namespace, so `nsenter` starts the command in the
+/// namespaces of the process `ANNULUS_OUTSIDE_PID`.
+pub async fn run_outside(arguments: &[&str]) -> anyhow::Result<()> {
     let outside_pid = std::env::var("ANNULUS_OUTSIDE_PID").context("not run by in-cluster.sh")?;
     let mut command = Command::new("nsenter");
     command.args([format!("--net=/proc/{outside_pid}/ns/net"), format!("--mount=/proc/{outside_pid}/ns/mnt")]);
-    command.arg("--").arg(script).args([action, name]);
-    let status = command.status().await.context("starting nsenter")?;
-    ensure!(status.success(), "node.sh {action} {name} failed");
+    let status = command.arg("--").args(arguments).status().await.context("starting nsenter")?;
+    ensure!(status.success(), "{arguments:?} failed");
     Ok(())
 }

@@ -41,7 +41,7 @@ async fn set_storage(kvc: &Kvc, class: Option<&str>, size: &str) -> anyhow::Resu
 }
 
 /// Returns the UID of each PVC in the namespace, and its class and size.
-async fn claims(kvc: &Kvc) -> anyhow::Result<Vec<(String, String)>> {
+pub async fn claims(kvc: &Kvc) -> anyhow::Result<Vec<(String, String)>> {
     let api: Api<PersistentVolumeClaim> = Api::namespaced(kvc.client(), &kvc.namespace);
     let describe = |claim: PersistentVolumeClaim| {
         let spec = claim.spec.as_ref()?;
@@ -57,7 +57,11 @@ async fn claims(kvc: &Kvc) -> anyhow::Result<Vec<(String, String)>> {
 }
 
 /// Waits until the cluster has settled, and the namespace has only its PVCs, all with this class and size.
-async fn wait_until_migrated(kvc: &Kvc, replicas: i32, expected: &str) -> anyhow::Result<Vec<(String, String)>> {
+pub async fn wait_until_migrated(
+    kvc: &Kvc,
+    replicas: i32,
+    expected: &str,
+) -> anyhow::Result<Vec<(String, String)>> {
     kvc.wait_until_settled(replicas, MIGRATION_TIMEOUT).await?;
     let found = claims(kvc).await?;
     ensure!(

@@ -1,6 +1,8 @@
 //! Tests with a spare host. The first two replace every host under load, as managed Kubernetes does: it adds a host, drains an old one,
 //! and deletes it at once.
 
+mod successors;
+
 use crate::failure_domains::clients::Acknowledged;
 use crate::harness::{
     WAIT_TIMEOUT, clean_up, cluster, eventually, kill_operator, load, verify_without_errors, wait_for_condition,

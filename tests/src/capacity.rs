@@ -69,6 +69,15 @@ impl Filler {
         })
     }
 
+    /// Replaces the connection, for example after its node has restarted.
+    ///
+    /// # Errors
+    /// Fails if the connection fails.
+    pub fn reconnect(&mut self, address: &str) -> anyhow::Result<()> {
+        self.connection = Self::connect(address)?.connection;
+        Ok(())
+    }
+
     /// Bytes of the values whose writes were acknowledged.
     #[must_use]
     pub fn bytes(&self) -> u64 {

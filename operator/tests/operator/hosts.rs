@@ -4,6 +4,7 @@ mod fleet;
 mod hand_off;
 mod maintenance;
 mod random;
+mod remedies;
 mod replacement;
 
 use crate::backups::cluster as resource_with_spec;

@@ -1,8 +1,11 @@
 //! Adds hosts with local volumes to a [`World`], with a scheduler and the eviction API.
 
 use crate::world::World;
-use annulus_planner::{Evictions, HOST_SETTLING_SECONDS, Location, Plan, VolumeCheck, places_to_avoid, plan};
+use annulus_planner::{
+    Action, Evictions, HOST_SETTLING_SECONDS, Location, Plan, VolumeCheck, places_to_avoid, plan,
+};
 use dynamo::availability::Availability;
+use dynamo::ring::MemberState;
 use dynamo::token::HashKey;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,6 +15,10 @@ pub struct Fleet {
     pub hosts: BTreeMap<u32, bool>,
     /// The hosts whose pods are evicted whenever the budget allows it.
     pub draining: BTreeSet<u32>,
+    /// The hosts with a taint that the pods do not tolerate.
+    pub tainted: BTreeSet<u32>,
+    /// Whether other files have filled a file system that all volumes share, so that no node can start on a new volume.
+    pub is_file_system_full: bool,
     /// The pod template allows no host below this one.
     pub first_allowed: u32,
     /// For how many more volumes the scheduler chooses the fullest host instead of the emptiest.
@@ -25,12 +32,26 @@ pub struct Fleet {
 impl Fleet {
     /// Returns a settled cluster on the hosts 0 to 2, with `onHostChange: Rebuild`.
     pub fn new(replicas: u32, seed: u64) -> Self {
+        Self::on_hosts(3, replicas, seed)
+    }
+
+    pub fn on_hosts(hosts: u32, replicas: u32, seed: u64) -> Self {
         let mut world = World::new(replicas, seed);
         (world.desired.moves_volumes, world.desired.rebuilds_after_eviction) = (true, true);
         world.desired.replace_after_seconds = 1800;
-        let (hosts, (draining, volumes, scheduled)) =
-            ((0..3).map(|host| (host, false)).collect(), Default::default());
-        let mut fleet = Self { world, hosts, draining, first_allowed: 0, bad_choices: 0, volumes, scheduled };
+        let (hosts, (draining, tainted, is_file_system_full, first_allowed, bad_choices, volumes, scheduled)) =
+            ((0..hosts).map(|host| (host, false)).collect(), Default::default());
+        let mut fleet = Self {
+            world,
+            hosts,
+            draining,
+            tainted,
+            is_file_system_full,
+            first_allowed,
+            bad_choices,
+            volumes,
+            scheduled,
+        };
         fleet.settle();
         fleet
     }
@@ -67,12 +88,36 @@ impl Fleet {
     pub fn tick(&mut self) -> Plan {
         self.schedule();
         let (observed, unavailable) = (self.world.observe(), self.unavailable());
+        let plan = plan(&self.world.desired, &observed, HashKey([0; 16]));
+        plan.action.iter().for_each(|action| self.check(action));
         self.evict();
-        let plan = self.world.execute(plan(&self.world.desired, &observed, HashKey([0; 16])), &observed);
+        let plan = self.world.execute(plan, &observed);
         self.schedule();
         let is_planned_outage = self.world.desired.hibernate || unavailable > 0;
         assert!(is_planned_outage || self.unavailable() == 0, "a quorum was lost by {:?}", self.world.actions);
         plan
+    }
+
+    /// Checks that a pod that is stopped can start again, and that a node leaves a host that may return only for a spare one.
+    fn check(&self, action: &Action) {
+        let (world, ordinal_of) = (&self.world, |pod: &str| self.world.desired.ordinal(pod).unwrap());
+        let is_cordoned = |ordinal| self.hosts.get(&self.host_of(ordinal).unwrap()) == Some(&true);
+        match action {
+            Action::RestartPods(pods) => {
+                let mut running = pods.iter().filter(|(_, uid)| self.scheduled.contains(uid));
+                assert!(!running.any(|(pod, _)| is_cordoned(ordinal_of(pod))), "a pod cannot return: {action:?}");
+            }
+            Action::ReplaceVolume { pod, why, .. } if why.contains("evicted") && is_cordoned(ordinal_of(pod)) => {
+                let is_settled = |ordinal: u32| {
+                    let member =
+                        world.ring().unwrap().member_by_incarnation(world.volumes[&ordinal].node.incarnation);
+                    member.is_some_and(|member| member.state == MemberState::Active)
+                };
+                let is_spare = |host| !self.pods_on(host).into_iter().any(is_settled);
+                assert!(self.open_hosts().any(is_spare), "there is no spare host: {action:?}");
+            }
+            _ => {}
+        }
     }
 
     /// Runs until nothing is left to do, or else for a while. Returns the last plan.
@@ -113,21 +158,24 @@ impl Fleet {
         }
     }
 
-    fn open_hosts(&self) -> impl Iterator<Item = u32> {
-        self.hosts.range(self.first_allowed..).filter(|(_, is_cordoned)| !**is_cordoned).map(|(host, _)| *host)
+    pub fn open_hosts(&self) -> impl Iterator<Item = u32> {
+        let allowed = self.hosts.range(self.first_allowed..).filter(|(host, _)| !self.tainted.contains(host));
+        allowed.filter(|(_, is_cordoned)| !**is_cordoned).map(|(host, _)| *host)
     }
 
     /// Schedules the pending pods and the check, and updates what the operator would observe about the hosts.
     fn schedule(&mut self) {
         self.world.migration.evicted.clear();
         self.world.migration.misplaced.clear();
+        self.world.migration.cordoned.clear();
         for ordinal in self.world.pods.keys().copied().collect::<Vec<_>>() {
             if self.host_of(ordinal).is_none() {
                 let mut hosts: Vec<u32> = self.open_hosts().collect();
                 hosts.sort_by_key(|&host| self.pods_on(host).len());
                 let host = if self.bad_choices > 0 { hosts.last() } else { hosts.first() };
                 self.bad_choices = self.bad_choices.saturating_sub(1);
-                self.volumes.insert(self.world.volumes[&ordinal].uid.clone(), *host.unwrap());
+                let host = host.filter(|_| !self.is_file_system_full).expect("a node has no place");
+                self.volumes.insert(self.world.volumes[&ordinal].uid.clone(), *host);
             }
             let host = self.host_of(ordinal).unwrap();
             let is_departing = self.hosts.get(&host) != Some(&false);
@@ -139,6 +187,9 @@ impl Fleet {
                 self.scheduled.extend((!pod.silent).then(|| pod.uid.clone()));
                 migration.evicted.extend(is_departing.then(|| (ordinal, host.to_string())));
             }
+            migration
+                .cordoned
+                .extend((is_departing && pod.unscheduled.is_none()).then(|| (ordinal, host.to_string())));
             migration.misplaced.extend((host < self.first_allowed).then(|| (ordinal, host.to_string())));
             let (host, seconds) = (host.to_string(), HOST_SETTLING_SECONDS);
             locations.insert(
@@ -147,7 +198,8 @@ impl Fleet {
             );
         }
         let crowded = places_to_avoid(&self.world.desired, &self.world.observe()).hosts;
-        let has_place = self.open_hosts().any(|host| !crowded.contains(&host.to_string()));
+        let has_place =
+            !self.is_file_system_full && self.open_hosts().any(|host| !crowded.contains(&host.to_string()));
         self.world.migration.check =
             if has_place { VolumeCheck::Passed } else { VolumeCheck::Failing("no host".to_owned()) };
     }

@@ -102,6 +102,41 @@ fn drained_host_keeps_its_volumes_without_a_spare_host_or_the_policy() {
 }
 
 #[test]
+fn reboot_moves_no_data_beside_another_pod() {
+    for (hosts, replicas) in [(4, 4), (5, 5), (3, 4), (4, 7)] {
+        let mut fleet = Fleet::on_hosts(hosts, replicas, 1);
+        for host in 0..hosts {
+            fleet.drain(host);
+            run_until(&mut fleet, |fleet| fleet.pods_on(host).is_empty());
+            fleet.run(60);
+            fleet.uncordon(host);
+            fleet.settle();
+        }
+        assert_eq!(replacements(&fleet.world), 0);
+    }
+}
+
+#[test]
+fn node_of_a_deleted_host_is_rebuilt_beside_another_pod() {
+    let mut fleet = Fleet::on_hosts(4, 4, 1);
+    fleet.delete(0);
+    run_until(&mut fleet, is_rebuilding);
+}
+
+#[test]
+fn pod_on_a_cordoned_host_is_not_restarted() {
+    let mut fleet = Fleet::new(3, 1);
+    fleet.hosts.extend([(1, true), (3, false)]);
+    (fleet.world.revision, fleet.world.generated_objects_up_to_date) = (2, false);
+    fleet.run(60);
+    assert_condition(&fleet.world, "Progressing", &["RolloutWaits", "demo-1", "uncordon"]);
+    assert_eq!(fleet.world.pods.values().filter(|pod| pod.revision == "r2").count(), 2);
+    fleet.uncordon(1);
+    fleet.settle();
+    assert_eq!((replacements(&fleet.world), fleet.world.pods[&1].revision.as_str()), (0, "r2"));
+}
+
+#[test]
 fn evicted_pod_keeps_its_volume_during_a_change_of_class_or_while_hints_are_pending() {
     for has_policy in [false, true] {
         let mut fleet = Fleet::new(3, 1);
@@ -208,9 +243,9 @@ fn status_of_a_rebuild_says_so_and_leads_with_an_outage() {
 fn random_maintenance_keeps_all_quorums_and_settles_or_says_why_not() {
     for seed in 0..std::env::var("HOST_SEEDS").map_or(40, |count| count.parse().unwrap()) {
         println!("seed {seed}");
-        let mut fleet = Fleet::new(3 + seed as u32 % 4, seed);
+        let mut fleet = Fleet::on_hosts(3 + seed as u32 / 4 % 2, 3 + seed as u32 % 4, seed);
         fleet.world.migration.has_disposable_volumes = seed % 3 > 0;
-        for new_host in 3..15 {
+        for new_host in 4..16 {
             disturb(&mut fleet, new_host);
             (0..fleet.world.rng.random_range(1..12)).for_each(|_| drop(fleet.tick()));
         }
@@ -226,7 +261,7 @@ fn random_maintenance_keeps_all_quorums_and_settles_or_says_why_not() {
 
 fn disturb(fleet: &mut Fleet, new_host: u32) {
     let host = *fleet.hosts.keys().choose(&mut fleet.world.rng).unwrap();
-    let kind = fleet.world.rng.random_range(0..10);
+    let kind = fleet.world.rng.random_range(0..13);
     println!("disturbance {kind}, host {host}");
     match kind {
         0 | 1 => fleet.drain(host),
@@ -240,9 +275,26 @@ fn disturb(fleet: &mut Fleet, new_host: u32) {
         6 => fleet.world.desired.replicas = fleet.world.rng.random_range(3..7),
         7 => toggle_class(&mut fleet.world),
         8 => fleet.bad_choices += 1,
+        9 => add_tainted_host(fleet, new_host),
+        10 => reboot(fleet, host),
+        11 => (fleet.world.revision, fleet.world.generated_objects_up_to_date) = (new_host, false),
         _ => fleet.world.desired.hibernate = !fleet.world.desired.hibernate && fleet.world.rng.random(),
     }
-    if fleet.hosts.values().all(|is_cordoned| *is_cordoned) {
-        fleet.uncordon(new_host);
+    if fleet.hosts.iter().all(|(host, is_cordoned)| *is_cordoned || fleet.tainted.contains(host)) {
+        fleet.uncordon(new_host + 100);
+    }
+}
+
+pub fn add_tainted_host(fleet: &mut Fleet, host: u32) {
+    fleet.uncordon(host);
+    fleet.tainted.insert(host);
+}
+
+/// Drains a host, and uncordons it a little later. Does nothing if no other host would be left for new volumes.
+pub fn reboot(fleet: &mut Fleet, host: u32) {
+    if fleet.open_hosts().any(|other| other != host) {
+        fleet.drain(host);
+        (0..15).for_each(|_| drop(fleet.tick()));
+        fleet.uncordon(host);
     }
 }

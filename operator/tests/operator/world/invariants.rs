@@ -79,6 +79,8 @@ impl World {
         if self.ring().unwrap().member_by_incarnation(node.incarnation).is_none() && node.stored_parts.is_empty() {
             return;
         }
+        let has_fallbacks = self.ring().unwrap().members.len() > self.desired.quorums.n.into();
+        assert!(!has_fallbacks || node.faults.refused_hints == 0, "hints that count toward quorums are lost");
         // `deleted` means that the PVC was deleted, so the volume disappears with its pod.
         if self.volumes[&ordinal].deleted {
             return self.check_other_replicas_exist(node.incarnation);
@@ -105,10 +107,8 @@ impl World {
             let is_up = |(other, pod): (&u32, &super::FakePod)| {
                 *other == ordinal || !pod.silent && pod.terminates_in.is_none()
             };
-            assert!(
-                self.pods.len() == self.desired.replicas as usize && self.pods.iter().all(is_up),
-                "two nodes are down"
-            );
+            let replicas = self.desired.replicas.max(self.workload.as_ref().unwrap().replicas);
+            assert!(self.pods.len() == replicas as usize && self.pods.iter().all(is_up), "two nodes are down");
         }
         self.check_other_replicas_exist(incarnation);
     }

@@ -233,6 +233,9 @@ impl World {
 
     /// Lets nodes copy and drop partitions, deliver hints, and gossip the ring.
     fn step_nodes(&mut self) {
+        if !self.has_full_disk() {
+            self.volumes.values_mut().for_each(|volume| volume.node.faults.refused_hints = 0);
+        }
         // `quarantine` returns a reason if the node's data is corrupt or belongs to another cluster.
         let serves = |ordinal| self.volumes[ordinal].node.quarantine(self.desired.cluster).is_none();
         let up = self.pods.iter().filter(|(ordinal, pod)| !pod.silent && serves(ordinal));
@@ -256,6 +259,17 @@ impl World {
             let copy_probability = 0.5;
             node.step(&sources, copy_probability, &mut self.rng);
         }
+    }
+
+    /// Fills every disk. Each node is left with hints that the others refuse.
+    pub fn fill_disks(&mut self) {
+        for FakeVolume { node, .. } in self.volumes.values_mut() {
+            (node.faults.disk_bytes, node.faults.refused_hints) = (Some(node.bytes()), 35);
+        }
+    }
+
+    pub fn has_full_disk(&self) -> bool {
+        self.pods.keys().any(|ordinal| self.volumes[ordinal].node.is_full())
     }
 
     /// Returns the number of ring parts that all nodes have copied so far.

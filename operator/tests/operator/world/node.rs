@@ -54,6 +54,10 @@ pub struct Faults {
     pub unreachable: Vec<Uuid>,
     /// The members for which the node always has a hint.
     pub hint_targets: Vec<Uuid>,
+    /// The size of a small disk, which is full while the node stores that much.
+    pub disk_bytes: Option<u64>,
+    /// Number of hints that cannot be delivered while any disk is full.
+    pub refused_hints: u64,
 }
 
 impl FakeNode {
@@ -98,6 +102,14 @@ impl FakeNode {
         self.ring.as_ref().map_or(0, |ring| ring.epoch)
     }
 
+    pub fn bytes(&self) -> u64 {
+        PART_BYTES * self.stored_parts.len() as u64
+    }
+
+    pub fn is_full(&self) -> bool {
+        self.faults.disk_bytes.is_some_and(|bytes| self.bytes() >= bytes)
+    }
+
     /// Counts the partitions for which the node has data but is in no preference list.
     fn leftover_count(&self, listed: &BTreeSet<u32>) -> usize {
         let partitions = self.ring.as_ref().map_or(0, |ring| u32::try_from(ring.partitions.len()).unwrap());
@@ -126,14 +138,15 @@ impl FakeNode {
             incarnation: self.incarnation.as_bytes().to_vec().into(),
             epoch: self.ring.as_ref().map_or(0, |ring| ring.epoch),
             assigned_partitions: u32::try_from(listed.len()).unwrap(),
-            hints: self.hints + self.faults.hint_targets.len() as u64,
+            disk_full: self.is_full(),
+            hints: self.hints + self.faults.refused_hints + self.faults.hint_targets.len() as u64,
             hint_targets: self.faults.hint_targets.iter().copied().map(annulus_proto::uuid_bytes).collect(),
             unreachable: self.faults.unreachable.iter().copied().map(annulus_proto::uuid_bytes).collect(),
             symptoms: self.faults.symptoms.clone(),
             commit_age_ms: self.faults.commit_age_ms,
             synced: self.synced(),
             moved: self.moved,
-            bytes: PART_BYTES * self.stored_parts.len() as u64,
+            bytes: self.bytes(),
             serving_bytes: PART_BYTES * self.serving_parts().count() as u64,
             leftover_partitions: u32::try_from(self.leftover_count(&listed)).unwrap(),
             certificate_error: self.certificate_error.clone(),

@@ -80,8 +80,8 @@ impl World {
     fn observe_pod(&self, ordinal: u32, pod: &FakePod, trusted_epoch: u64) -> Pod {
         let node = &self.volumes[&ordinal].node;
         let mut status = node.status(self.desired.cluster);
-        status.disk_bytes_total = self.disk_bytes;
-        status.disk_bytes_free = self.disk_bytes.saturating_sub(status.bytes);
+        status.disk_bytes_total = node.faults.disk_bytes.unwrap_or(self.disk_bytes);
+        status.disk_bytes_free = status.disk_bytes_total.saturating_sub(status.bytes);
         let node_ring = node.ring.clone().map(Box::new);
         let mut observation = Observation::from_status(status);
         match &mut observation {
