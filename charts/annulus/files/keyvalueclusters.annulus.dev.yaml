@@ -3415,6 +3415,11 @@ spec:
                     - Full
                     nullable: true
                     type: string
+                  refuseCluster:
+                    description: |-
+                      Refuses `CLUSTER` as a standalone Redis does, and implies `reportStandalone`. Cluster clients then cannot connect. Applications
+                      that probe for a cluster, such as JuiceFS, use other keys after a change.
+                    type: boolean
                   reportStandalone:
                     description: |-
                       Makes `INFO` report `cluster_enabled:0`, for applications and tools that refuse a Redis Cluster or use only its database 0.

@@ -427,6 +427,9 @@ fn node_arguments(cluster: &KeyValueCluster) -> Vec<String> {
     if cluster.spec.redis.as_ref().is_some_and(|redis| redis.report_standalone) {
         arguments.push("--report-standalone".to_owned());
     }
+    if cluster.spec.redis.as_ref().is_some_and(|redis| redis.refuse_cluster) {
+        arguments.push("--refuse-cluster".to_owned());
+    }
     if cluster.spec.consistency.as_ref().is_some_and(|consistency| consistency.read_leases == Some(false)) {
         arguments.push("--no-read-leases".to_owned());
     }

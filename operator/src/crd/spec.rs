@@ -314,6 +314,10 @@ pub struct Redis {
     /// Cluster clients that check this field then refuse to connect.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub report_standalone: bool,
+    /// Refuses `CLUSTER` as a standalone Redis does, and implies `reportStandalone`. Cluster clients then cannot connect. Applications
+    /// that probe for a cluster, such as JuiceFS, use other keys after a change.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub refuse_cluster: bool,
 }
 
 /// Which of a connection's writes take effect in order. With `Connection`, a write that publishes or deletes something waits for all

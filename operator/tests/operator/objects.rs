@@ -206,11 +206,14 @@ fn minimum_sizes_apply_only_to_new_clusters() {
 }
 
 #[test]
-fn report_standalone_is_passed_only_if_set() {
-    for (redis, expected) in [("{}", false), ("{reportStandalone: true}", true)] {
+fn standalone_flags_are_passed_only_if_set() {
+    let flags = ["--report-standalone", "--refuse-cluster"];
+    for (redis, expected) in
+        [("{}", [false; 2]), ("{reportStandalone: true}", [true, false]), ("{refuseCluster: true}", [false, true])]
+    {
         let resource = PLAIN.replace("  storage:", &format!("  redis: {redis}\n  storage:"));
         let arguments = node_container(&built(&resource)).args.unwrap();
-        assert_eq!(arguments.contains(&"--report-standalone".to_owned()), expected);
+        assert_eq!(flags.map(|flag| arguments.contains(&flag.to_owned())), expected);
     }
 }
 
