@@ -18,22 +18,25 @@ impl PubSub {
         if !self.broker.has_had_movable_subscribers() || !down.iter().all(is_settled) {
             return;
         }
-        let run = self.ring.run();
-        let request =
-            Operation::PrepareHandover(Run { node: uuid_bytes(self.ring.incarnation()), run, next_run: run });
-        // After the first round, all nodes keep a history. After the second, this node has every message that is not in it.
-        for _ in 0..2 {
+        let own_run = self.ring.run();
+        // After the first round, all nodes keep a history. After the second, this node has every message that is not in it. The second
+        // names no run, because a history that started then would lack messages.
+        for run in [own_run, 0] {
+            let request =
+                Operation::PrepareHandover(Run { node: uuid_bytes(self.ring.incarnation()), run, next_run: run });
             let replies = self.peers.broadcast_to(&request, |peer| peer.hello().supports_debts).await;
             if replies.iter().filter(|reply| matches!(reply, reply::Result::Stored(_))).count() != up.len() {
                 return tracing::info!("subscribers cannot continue on other nodes, so they are disconnected");
             }
         }
-        self.broker.allow_handover(run);
+        self.broker.allow_handover(own_run);
     }
 
-    /// Keeps a history for the subscribers of a node, and replies once that node has all messages of this one.
+    /// Keeps a history for the subscribers of a run, unless that is zero. Replies once that node has all messages of this one.
     pub(crate) async fn handle_prepare_handover(&self, node: Uuid, run: u64) -> reply::Result {
-        self.broker.keep_history(run, self.outboxes.backlog_bytes_max());
+        if run != 0 {
+            self.broker.keep_history(run, self.outboxes.backlog_bytes_max());
+        }
         match self.outboxes.flush(node).await {
             true => reply::Result::Stored(Stored::default()),
             false => failure_reply(failure::Code::Overloaded, "messages cannot be delivered"),
