@@ -186,12 +186,12 @@ impl ConnectionPool {
     pub async fn connect(&self) -> NodeConnection {
         match self.take_idle() {
             Some(node) => node,
-            None => self.connect_anew().await,
+            None => self.connect_new().await,
         }
     }
 
     /// Like [`Self::connect`], but does not use a pooled connection.
-    pub async fn connect_anew(&self) -> NodeConnection {
+    pub async fn connect_new(&self) -> NodeConnection {
         let mut refusals = 0;
         loop {
             let mut retry_lock = None;

@@ -134,7 +134,7 @@ async fn connect(
     let (resume_request, mut refusals) = (session.lock().resume_request(), 0);
     while refusals < RESUME_ATTEMPTS_MAX {
         // A pooled connection may lead to the node that shuts down.
-        let mut node = if resume_request.is_some() { pool.connect_anew().await } else { pool.connect().await };
+        let mut node = if resume_request.is_some() { pool.connect_new().await } else { pool.connect().await };
         let setup_requests = session.lock().setup_requests();
         let prepare = async {
             node.set_up(&setup_requests).await?;

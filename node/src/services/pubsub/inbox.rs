@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 
 /// How long a node that is not a member is remembered. It may be in a ring that has not arrived yet.
 const RETENTION: Duration = Duration::from_mins(10);
-/// How long a sender must seem to run before its outage is examined anew. A peer that has just started has not found it down yet.
+/// How long a sender must seem to run before its outage is examined again. A peer that has just started has not found it down yet.
 const RUNNING_MIN: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
