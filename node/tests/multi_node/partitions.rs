@@ -4,8 +4,9 @@
 use super::claims::replicas;
 use super::virtual_time::{VirtualRing, command, query};
 use redis::aio::MultiplexedConnection;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 /// Long enough for idle nodes to notice a partition, or to deliver their hints after it.
 pub const SETTLING_TIME: Duration = Duration::from_secs(30);
@@ -83,4 +84,20 @@ async fn late_write_overwrites_only_the_transactions_of_the_next_six_seconds() {
     }
     heal(&ring).await;
     assert_eq!(query::<[u8; 2]>(&mut majority, "MGET {a}soon {a}later").await, [100, 1]);
+}
+
+/// A node that receives nothing can still send heartbeats. It must close its streams, although their requests have not finished.
+#[tokio::test(start_paused = true)]
+async fn deletion_waits_for_a_node_that_cannot_receive_only_until_that_node_notices() {
+    let mut ring = VirtualRing::new();
+    ring.start().await;
+    let [first, second, third] = ring.replicas("a");
+    let [mut incrementing, mut deleting] = [ring.client(second).await, ring.client(second).await];
+    ring.network.latency_ms.store(10, Relaxed);
+    tokio::spawn(async move { command("INCR {a}counter").exec_async(&mut incrementing).await });
+    sleep(Duration::from_millis(15)).await;
+    ring.network.cut.send_replace(vec![[second, first], [third, first]]);
+    let started = Instant::now();
+    query::<()>(&mut deleting, "DEL {a}plain").await;
+    assert!(started.elapsed() < Duration::from_millis(1300), "{:?}", started.elapsed());
 }

@@ -116,7 +116,7 @@ impl PeerService {
             sent_ring_epoch: AtomicU64::new(0),
             inbound: Inbound::new(self.peers.clock, closed.child_token()),
         };
-        let _close_on_return = closed.drop_guard();
+        let (inbound, _close_on_return) = (session.inbound.closed.clone(), closed.drop_guard());
         // The `WriteBudget` bounds this channel.
         let (writes_tx, writes_rx) = mpsc::unbounded_channel();
         // Spawn these futures instead of selecting on them, so that a write error cannot cancel `run` halfway through a frame.
@@ -136,7 +136,8 @@ impl PeerService {
             delay_ms: self.peers.delay_ms.load(Relaxed),
             ..frame
         };
-        if let Err(error) = writer.write_all(outgoing, complete).await {
+        // Do not wait for the remaining replies. The sender learns from the closed connection that they are lost.
+        if let Some(Err(error)) = inbound.run_until_cancelled(writer.write_all(outgoing, complete)).await {
             tracing::debug!(%error, "peer stream failed");
         }
     }
