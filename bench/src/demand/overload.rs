@@ -6,7 +6,7 @@ use super::{Arguments, Figures, PORT};
 use std::time::{Duration, Instant};
 
 const IMPATIENT: Settings =
-    Settings { connections: 4400, timeout: Duration::from_secs(1), age_max: Duration::MAX };
+    Settings { connections: 3000, timeout: Duration::from_secs(1), age_max: Duration::MAX };
 /// The load before and after the overload, as a share of the capacity.
 const NORMAL_LOAD: f64 = 0.6;
 /// How many periods recovering and scaling may take. A longer time is reported as infinite.

@@ -1,4 +1,5 @@
-//! A pool of standalone connections, with one request in flight on each: 60% `GET`, 30% `SET` and 10% `INCR`.
+//! A pool of standalone connections, with one request in flight on each: 60% `GET`, 30% `SET` and 10% `INCR`. Like the pools of
+//! client libraries, it opens a connection only if none is idle.
 
 use super::CONNECTIONS;
 use super::service::Service;
@@ -6,6 +7,7 @@ use crate::keys::KeySpace;
 use anyhow::ensure;
 use parking_lot::Mutex;
 use redis::Cmd;
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
@@ -15,7 +17,7 @@ use tokio::task::JoinSet;
 
 /// Number of keys for `INCR`.
 pub const COUNTERS: u32 = 2000;
-/// A failed request is retried twice, each time on a new connection.
+/// A failed request closes its connection, and is retried twice.
 const ATTEMPTS: usize = 3;
 /// Interval at which new requests arrive.
 const ARRIVAL_INTERVAL: Duration = Duration::from_millis(5);
@@ -48,6 +50,8 @@ struct Shared {
     settings: Settings,
     /// Has a permit for each request that waits for a connection.
     requests: Semaphore,
+    /// The idle connections, which take turns, each with the time at which it was opened.
+    idle: Mutex<VecDeque<(BufReader<TcpStream>, Instant)>>,
     sample: Mutex<Sample>,
 }
 
@@ -73,7 +77,14 @@ impl Sample {
 impl Pool {
     pub fn new(service: &Service, keys: &Arc<KeySpace>, settings: Settings) -> Self {
         let (service, keys, requests) = (service.clone(), keys.clone(), Semaphore::new(0));
-        let shared = Arc::new(Shared { service, keys, settings, requests, sample: Mutex::default() });
+        let shared = Arc::new(Shared {
+            service,
+            keys,
+            settings,
+            requests,
+            idle: Mutex::default(),
+            sample: Mutex::default(),
+        });
         Self { _tasks: (0..settings.connections).map(|number| shared.clone().serve(number)).collect(), shared }
     }
 
@@ -111,13 +122,14 @@ impl Pool {
 
 impl Shared {
     async fn serve(self: Arc<Self>, number: usize) {
-        let (mut connection, mut node) = (None::<(BufReader<TcpStream>, Instant)>, Some(number));
+        let mut node = Some(number);
         while let Ok(permit) = self.requests.acquire().await {
             permit.forget();
             let request = self.random_command().get_packed_command();
             for _ in 0..ATTEMPTS {
                 let started = Instant::now();
-                let open = connection.take().filter(|(_, since)| since.elapsed() < self.settings.age_max);
+                let open =
+                    self.idle.lock().pop_front().filter(|(_, since)| since.elapsed() < self.settings.age_max);
                 let attempt = async {
                     let (mut stream, since) = match open {
                         Some(open) => open,
@@ -125,8 +137,8 @@ impl Shared {
                     };
                     execute(&mut stream, &request).await.map(|()| (stream, since))
                 };
-                connection = tokio::time::timeout(self.settings.timeout, attempt).await.ok().and_then(Result::ok);
-                if connection.is_some() {
+                if let Ok(Ok(connection)) = tokio::time::timeout(self.settings.timeout, attempt).await {
+                    self.idle.lock().push_back(connection);
                     self.sample.lock().latencies.push(started.elapsed().as_secs_f64());
                     break;
                 }

@@ -2,7 +2,8 @@
 //! request, including those of other nodes and of the operator.
 //!
 //! A request needs a *permit*, for which connections wait in turn. A permit expires after one to two intervals between calls of
-//! [`Admission::adjust`], so that requests for an unavailable key cannot use up the limit.
+//! [`Admission::adjust`], so that requests for an unavailable key cannot use up the limit. Under pressure, such *overdue* requests
+//! count as part of the queue: they may wait at other nodes, and more connections would only lengthen that wait.
 
 use parking_lot::Mutex;
 use std::collections::VecDeque;
@@ -22,6 +23,9 @@ const TOLERATED_WAIT_STEP: Duration = Duration::from_millis(10);
 const INTERVAL_MIN: Duration = Duration::from_millis(100);
 /// Maximum number of permits that a waiting connection gets in one turn.
 const TURN_PERMITS_MAX: usize = 16;
+/// For how many intervals a permit counts toward the limit, and for how many it is remembered.
+const VALID_INTERVALS: usize = 2;
+const KNOWN_INTERVALS: usize = 8;
 
 /// The permits of a node. There is no limit until the node is under pressure.
 #[derive(Debug)]
@@ -32,8 +36,9 @@ struct State {
     limit: usize,
     interval: u64,
     interval_started: Instant,
-    /// The permits in use that were granted in the current interval, and in the previous one.
-    running: [usize; 2],
+    is_under_pressure: bool,
+    /// The permits in use that were granted in the current interval, in the previous one, and so on.
+    running: [usize; KNOWN_INTERVALS],
     /// Number of requests that have finished in the current interval.
     finished: usize,
     /// The throughput in the previous interval.
@@ -68,7 +73,8 @@ impl Default for Admission {
             limit: usize::MAX,
             interval: 0,
             interval_started: Instant::now(),
-            running: [0; 2],
+            is_under_pressure: false,
+            running: [0; KNOWN_INTERVALS],
             finished: 0,
             finished_per_second: 0.0,
             queue: VecDeque::new(),
@@ -123,7 +129,9 @@ impl Admission {
         state.limit = execution_time.map_or(state.limit.saturating_mul(2), |time| state.finished_in(time));
         state.tolerated_wait = (state.tolerated_wait + TOLERATED_WAIT_STEP).min(TOLERATED_WAIT_MAX);
         state.interval += 1;
-        state.running = [0, state.running[0]];
+        state.is_under_pressure = execution_time.is_some();
+        state.running.rotate_right(1);
+        state.running[0] = 0;
         state.serve_queue();
     }
 
@@ -134,18 +142,23 @@ impl Admission {
 
     /// Whether any request has a permit.
     pub fn is_active(&self) -> bool {
-        self.0.lock().running != [0; 2]
+        self.0.lock().valid_permits() > 0
     }
 
     /// Returns how many more requests fit into the queue. It accepts requests even when it is full.
     pub(crate) fn vacancies(&self) -> usize {
-        let state = self.0.lock();
-        state.finished_in(state.tolerated_wait).saturating_sub(state.waiting)
+        self.0.lock().vacancies()
     }
 
-    /// Whether any request waits for its turn.
+    pub(crate) fn is_half_full(&self) -> bool {
+        let state = self.0.lock();
+        state.vacancies() * 2 <= state.finished_in(state.tolerated_wait)
+    }
+
+    /// Whether any request waits for its turn, or overdue ones fill the queue.
     pub(crate) fn has_queue(&self) -> bool {
-        self.0.lock().waiting > 0
+        let state = self.0.lock();
+        state.waiting > 0 || state.vacancies() == 0
     }
 
     /// Returns how long the first request in the queue has waited.
@@ -159,8 +172,17 @@ impl State {
         ((self.finished_per_second * time.as_secs_f64()) as usize).max(LIMIT_MIN)
     }
 
+    fn valid_permits(&self) -> usize {
+        self.running[..VALID_INTERVALS].iter().sum()
+    }
+
     fn free(&self) -> usize {
-        self.limit.saturating_sub(self.running.iter().sum())
+        self.limit.saturating_sub(self.valid_permits())
+    }
+
+    fn vacancies(&self) -> usize {
+        let overdue = if self.is_under_pressure { self.running[VALID_INTERVALS..].iter().sum() } else { 0 };
+        self.finished_in(self.tolerated_wait).saturating_sub(self.waiting + overdue)
     }
 
     fn grant(&mut self, count: usize) -> Permits {
@@ -216,6 +238,17 @@ mod tests {
         assert!(turn.try_recv().is_ok());
         (0..hanging.count).for_each(|_| admission.release(hanging));
         assert_eq!(admission.acquire(1000).unwrap().count, LIMIT_MIN - 1);
+    }
+
+    #[test]
+    fn overdue_requests_fill_the_queue_only_under_pressure() {
+        let (admission, overdue) = at_the_limit();
+        (0..VALID_INTERVALS).for_each(|_| admission.adjust(UNDER_PRESSURE));
+        assert!(admission.vacancies() == 0 && admission.has_queue());
+        admission.release(overdue);
+        assert_eq!(admission.vacancies(), 1);
+        admission.adjust(None);
+        assert_eq!(admission.vacancies(), LIMIT_MIN);
     }
 
     #[tokio::test(start_paused = true)]

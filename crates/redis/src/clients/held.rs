@@ -24,6 +24,8 @@ const HOLD_MAX: Duration = Duration::from_secs(4);
 /// Maximum number of held connections. Further ones wait in the kernel, because accepting and refusing a connection costs about as
 /// much CPU time as a request.
 const HELD_MAX: usize = 32;
+/// How many closed connections one review refuses while the queue is at least half full. Each makes room to accept another one.
+const BUSY_REFUSALS_MAX: usize = 4;
 
 /// The connections that wait for their admission.
 pub(crate) struct HeldConnections<IO> {
@@ -73,14 +75,16 @@ impl<IO: ClientIo> HeldConnections<IO> {
     }
 
     /// Admits one connection for each vacancy, and at least one. The newest are preferred, because their clients will wait the longest
-    /// for a reply. Refuses those that their clients have closed.
+    /// for a reply. Refuses those that their clients have closed, a busy node only a few.
     pub(crate) fn review(&mut self, admission: &Admission) -> Review<IO> {
         let (mut admitted, mut refused, vacancies) = (Vec::new(), Vec::new(), admission.vacancies());
         let (all_fit, now) = (self.connections.len() <= vacancies, Instant::now());
+        let refusals_max = if admission.is_half_full() { BUSY_REFUSALS_MAX } else { HELD_MAX };
         for (io, endpoints, since) in std::mem::take(&mut self.connections).into_iter().rev() {
-            if io.is_read_closed() || (!all_fit && now - since >= HOLD_MAX) {
+            let is_closed = io.is_read_closed();
+            if (is_closed && refused.len() < refusals_max) || (!all_fit && now - since >= HOLD_MAX) {
                 refused.push(io);
-            } else if admitted.len() < vacancies.max(1) {
+            } else if !is_closed && admitted.len() < vacancies.max(1) {
                 admitted.push((io, endpoints));
             } else {
                 self.connections.push_front((io, endpoints, since));
