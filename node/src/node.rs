@@ -293,7 +293,7 @@ fn start_background(dispatcher: &Arc<Dispatcher>, stop: &CancellationToken) -> J
     // Hands over the data of key ranges that this node no longer replicates.
     start(Handover::new(puller.clone()).run());
     start(collector.clone().run().boxed());
-    start(HintedHandoff { interval: limits.hint_delivery_interval, puller: puller.clone() }.run());
+    start(HintedHandoff::new(limits.hint_delivery_interval, puller.clone()).run());
     start(coordinator::recover_pending_transactions(dispatcher.parts.coordinator.transactions.clone()));
     start(dispatcher.keyspace_events.clone().publish_removed_keys(dispatcher.clone()).boxed());
     start(dispatcher.keyspace_events.clone().announce_periodically(dispatcher.clone()).boxed());

@@ -120,7 +120,9 @@ impl Dispatcher {
                 Ok(reply::Result::Stored(Stored::default()))
             }
             Some(Operation::GrantLease(lease)) => Ok(reply::Result::Lease(cluster.grant_lease(&lease).await)),
-            Some(Operation::Hint(hint)) => return coordinator.handle_hint(ring, token, &key, hint).await,
+            Some(Operation::Hint(hint)) => {
+                return coordinator.handle_hint(ring, &key, placement_epoch, hint).await;
+            }
             Some(Operation::ReadHint(_)) => coordinator.handle_read_hint(token, &key).await,
             Some(Operation::RecoverPartition(partition)) => {
                 transactions.handle_recover_partition(ring, partition, placement_epoch).await
@@ -151,10 +153,9 @@ impl Dispatcher {
                 Ok(reply::Result::Stored(Stored::default()))
             }
             // A client of a blocking command, such as `BLPOP`, starts or stops waiting.
-            Some(Operation::Wait(wait)) => self
-                .wait_queues
-                .handle_wait(&wait)
-                .ok_or_else(|| invalid_request("the wait request names an invalid node")),
+            Some(Operation::Wait(wait)) => {
+                self.wait_queues.handle_wait(&wait).ok_or_else(|| invalid_request("the waiting node is invalid"))
+            }
             Some(Operation::WakeClient(number)) => {
                 replica.wait_queues.wake_client(number);
                 Ok(reply::Result::Stored(Stored::default()))

@@ -1,8 +1,11 @@
-//! Hints for a node that is down are not rescanned constantly, and are delivered when it returns.
+//! Hints for a node that is down are not rescanned constantly, and are delivered when it returns. Hints for a full node do not remain.
 
 use super::cluster::{Cluster, incarnation, wait_until, wall_ms, with_value};
+use super::partitions::SETTLING_TIME;
+use super::virtual_time::{VirtualRing, query};
 use annulus_node::config::Limits;
-use annulus_replication::storage::{Change, Engine, Keyspace, ScanRange};
+use annulus_replication::replica::storage_key;
+use annulus_replication::storage::{Change, DiskSpace, Engine, Keyspace, ScanRange};
 use bytes::Bytes;
 use dynamo::object::Object;
 use std::time::Duration;
@@ -54,4 +57,66 @@ async fn hints_are_rarely_rescanned_and_are_delivered_when_the_node_returns() {
     })
     .await;
     cluster.stop().await;
+}
+
+/// Starts five nodes with a reserve of 8,000 bytes. The first `full` replicas of a key have `bytes_free`, and refuse its write. Returns the
+/// replicas too.
+async fn write_to_full_replicas(full: usize, bytes_free: u64) -> (VirtualRing, [usize; 3]) {
+    let mut ring = VirtualRing::with_size(5, 16);
+    ring.limits.disk_reserve_bytes = 8000;
+    (0..5).for_each(|node| set_free(&ring, node, 1 << 20));
+    ring.start().await;
+    let replicas = ring.replicas("key");
+    replicas[..full].iter().for_each(|&node| set_free(&ring, node, bytes_free));
+    query::<()>(&mut ring.client(replicas[2]).await, "SET key value").await;
+    tokio::time::sleep(Duration::from_millis(20)).await;
+    assert_eq!(ring.engines.iter().map(|engine| engine.len(Keyspace::Hints)).sum::<usize>(), full);
+    (ring, replicas)
+}
+
+fn set_free(ring: &VirtualRing, node: usize, bytes_free: u64) {
+    ring.engines[node].set_disk(DiskSpace { bytes_free, bytes_total: 1 << 30 });
+}
+
+/// Returns the number of copies and of hints, once nothing changes anymore.
+async fn copies_and_hints(ring: &VirtualRing) -> [usize; 2] {
+    tokio::time::sleep(SETTLING_TIME * 2).await;
+    [Keyspace::Data, Keyspace::Hints].map(|space| ring.engines.iter().map(|engine| engine.len(space)).sum())
+}
+
+#[tokio::test(start_paused = true)]
+async fn hint_for_a_full_node_is_dropped_if_the_other_replicas_have_its_write() {
+    let (ring, _) = write_to_full_replicas(1, 4500).await;
+    (0..5).for_each(|node| set_free(&ring, node, 4500));
+    assert_eq!(copies_and_hints(&ring).await, [2, 0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn hint_that_a_quorum_needs_remains_until_it_fits_into_a_reserve() {
+    let (ring, [first, ..]) = write_to_full_replicas(2, 4500).await;
+    assert_eq!(copies_and_hints(&ring).await, [1, 2]);
+    (0..5).for_each(|node| set_free(&ring, node, if node == first { 5500 } else { 4500 }));
+    assert_eq!(copies_and_hints(&ring).await, [2, 0]);
+}
+
+/// The operator may have replaced the volume with the other copy meanwhile.
+#[tokio::test(start_paused = true)]
+async fn refused_hint_reaches_a_quorum_even_if_its_target_gets_space() {
+    for is_restarted in [false, true] {
+        let (mut ring, [first, _, third]) = write_to_full_replicas(2, 4500).await;
+        assert_eq!(copies_and_hints(&ring).await, [1, 2]);
+        let key = storage_key(ring.view.token(b"key"), b"key");
+        ring.stop_node(third).await;
+        ring.engines[third].commit(&[Change::Remove { space: Keyspace::Data, key }]).unwrap();
+        let holders: Vec<_> =
+            (0..5).filter(|&node| is_restarted && ring.engines[node].len(Keyspace::Hints) > 0).collect();
+        for &node in &holders {
+            ring.stop_node(node).await;
+        }
+        set_free(&ring, first, 1 << 20);
+        holders.into_iter().for_each(|node| ring.start_node(node));
+        assert_eq!(copies_and_hints(&ring).await, [1, 2]);
+        ring.start_node(third);
+        assert_eq!(copies_and_hints(&ring).await, [2, 0]);
+    }
 }

@@ -41,20 +41,26 @@ impl Coordinator {
         Ok(reply::Result::Found(Found { objects: vec![object], ..Found::default() }))
     }
 
-    /// Stores a hint for an unreachable member.
+    /// Stores a hint for an unreachable member. A hint for this node itself is one that a full disk has refused.
     pub async fn handle_hint(
         &self,
         installed: &InstalledRing,
-        token: Token,
         key: &Bytes,
+        placement_epoch: u64,
         hint: Hint,
     ) -> Result<Handled, reply::Result> {
+        let token = installed.view.token(key);
+        let target = uuid_from("incarnation", &hint.incarnation).map_err(invalid_request)?;
+        if target == self.cluster.ring.incarnation() {
+            let durable = self.cluster.replica.merge_refused_hint(token, key, hint.object, placement_epoch).await;
+            let durable = durable.map_err(|error| self.cluster.error_reply(error))?;
+            return Ok(reply_when_durable(durable, Stored::default()));
+        }
         // Refuse unless this node is the first replica of some partition. Otherwise it may be leaving the ring, and its hints could
         // be lost when it is removed. Only a sender with an outdated ring chooses such a node as a fallback.
         if !installed.me.is_some_and(|me| installed.view.owns(me)) {
             return Err(failure_reply(failure::Code::NotAReplica, "this node does not accept hints"));
         }
-        let target = uuid_from("incarnation", &hint.incarnation).map_err(invalid_request)?;
         let durable = self.cluster.replica.hints.store(target, token, key, hint.object, hint.is_optional).await;
         let durable = durable.map_err(|error| self.cluster.error_reply(error))?;
         // `fault_injection` enables deliberate bugs that the simulation must detect. It is compiled out of shipped builds.

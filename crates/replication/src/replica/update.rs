@@ -49,8 +49,8 @@ pub enum OnTransactionalKey {
 /// How another replica's object has reached this node.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Origin {
-    /// In a request of its own.
-    Request,
+    /// In a request of its own. The purpose determines whether a full disk accepts it.
+    Request(Purpose),
     /// In a page of many objects. They share commits, and do not displace the objects that clients use from the cache. The purpose
     /// determines whether a full disk accepts them. A deleted, expired or flushed object always counts as a deletion.
     Pull(Purpose),
@@ -70,7 +70,7 @@ impl Replica {
         placement_epoch: u64,
     ) -> Result<Option<Submitted>, ReplicaError> {
         self.prefetch([key]).await;
-        self.merge_from(Origin::Request, token, key, incoming, placement_epoch).await
+        self.merge_from(Origin::Request(Purpose::NewData), token, key, incoming, placement_epoch).await
     }
 
     /// Like [`Replica::merge`], for any origin. The caller must [prefetch](Replica::prefetch) the key.
@@ -90,7 +90,7 @@ impl Replica {
             self.pauses.defer_while(|| true).await;
         }
         let (purpose, is_pulled) = match origin {
-            Origin::Request => (Purpose::NewData, false),
+            Origin::Request(purpose) => (purpose, false),
             Origin::Pull(purpose) => (purpose, true),
         };
         let is_fill = purpose == Purpose::Rebalancing && self.is_filling(token);
@@ -118,6 +118,26 @@ impl Replica {
             self.change_tracker.record(key);
         }
         Ok(submitted)
+    }
+
+    /// Like [`Replica::merge`], for a hint that a full disk has refused. It may use a part of the reserve, and an object that this node
+    /// already has needs no space.
+    ///
+    /// # Errors
+    /// [`ReplicaError`]. Nothing is stored in that case.
+    pub(crate) async fn merge_refused_hint(
+        &self,
+        token: Token,
+        key: &[u8],
+        incoming: Bytes,
+        placement_epoch: u64,
+    ) -> Result<Option<Submitted>, ReplicaError> {
+        self.prefetch([key]).await;
+        let local = self.objects.read(&temporary_key(token, key))?.map(|stored| Object::decode(stored.value));
+        let (local, object) = (local.transpose()?.unwrap_or_default(), Object::decode(incoming.clone())?);
+        let is_new = local.merge(&object).without_lost_overwrites() != local;
+        let purpose = if is_new { Purpose::Handoff } else { Purpose::Deletion };
+        self.merge_from(Origin::Request(purpose), token, key, incoming, placement_epoch).await
     }
 
     /// Merges another replica's object into the local copy, and waits until the result is durable.

@@ -7,6 +7,7 @@
 //! |---|---|
 //! | new data | the whole reserve |
 //! | data that was already queued when the disk became full | 3/4 of the reserve |
+//! | hints that a write quorum needs | 5/8 |
 //! | rebalancing | 1/2 |
 //! | deletions, which write tombstones | 3/8 |
 //! | physical removal of entries (such as old tombstones), and the node's own metadata | 1/4 |
@@ -38,6 +39,8 @@ const NO_BYTES: u64 = 0;
 pub enum Purpose {
     /// New data.
     NewData,
+    /// An acknowledged write that too few replicas have.
+    Handoff,
     /// Data that is needed to move a partition: values that a new replica lacks, and transactions whose outcome is not yet known.
     Rebalancing,
     /// A change that does not add live data.
@@ -73,6 +76,7 @@ impl DiskGuard {
         };
         fits.or_else(|error| match purpose {
             Purpose::NewData => Err(error),
+            Purpose::Handoff => require_free(self.engine.disk(), NO_BYTES, self.bytes_reserved / 8 * 5),
             Purpose::Rebalancing => require_free(self.engine.disk(), NO_BYTES, self.bytes_reserved / 2),
             Purpose::Deletion => {
                 require_free(self.engine.disk_for_deletions(), NO_BYTES, self.bytes_reserved / 8 * 3)

@@ -2,15 +2,21 @@
 //! away from the target, the hint goes to the partition's current replicas instead. The members to which a hint goes are its
 //! *receivers*.
 //!
+//! A full receiver may get space only when volumes are replaced, and a volume with hints must not be replaced. So once a receiver has
+//! refused a hint, all hints for that target are delivered to a quorum of the replicas instead. Anti-entropy repairs the others. The
+//! operator relies on this: it does not wait for hints for a full node before it replaces a volume that may have the other copy.
+//!
 //! A *pass* is one scan of all hints for one target.
 
 mod backoff;
 
 use super::pull::Puller;
 use crate::fault_injection;
-use crate::replica::StoredHint;
+use crate::replica::{ReplicaError, StoredHint};
 use crate::ring_state::InstalledRing;
-use annulus_proto::v1::{reply, request::Operation};
+use crate::storage::StorageError;
+use annulus_proto::uuid_bytes;
+use annulus_proto::v1::{Hint, failure, reply, request::Operation};
 use backoff::{Backoff, DeliveryConditions, PassOutcome};
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
@@ -19,6 +25,8 @@ use dynamo::preference::MemberIndex;
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
+use parking_lot::Mutex;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -37,9 +45,11 @@ const BYTES_PER_SECOND_MIN: u64 = 1 << 20;
 /// The task that delivers hints.
 pub struct HintedHandoff {
     /// Interval between checks for deliverable hints.
-    pub interval: Duration,
+    interval: Duration,
     /// Provides the hints, the ring, the peers and the rate limit. It is shared with the other tasks that copy data between nodes.
-    pub puller: Arc<Puller>,
+    puller: Arc<Puller>,
+    /// The targets whose hints a full disk has refused, or may have refused before this node started.
+    refused: Mutex<BTreeSet<Uuid>>,
 }
 
 /// The result of delivering one hint.
@@ -50,7 +60,19 @@ struct Handoff {
     bytes: u64,
 }
 
+/// Why a receiver has not stored a hint.
+enum Refusal {
+    DiskFull,
+    Other,
+}
+
 impl HintedHandoff {
+    /// Creates the task, which checks for deliverable hints at this interval.
+    #[must_use]
+    pub fn new(interval: Duration, puller: Arc<Puller>) -> Self {
+        Self { interval, refused: Mutex::new(puller.replica.hints.targets()), puller }
+    }
+
     /// Delivers hints until the node stops.
     pub fn run(self) -> BoxFuture<'static, ()> {
         Box::pin(async move {
@@ -74,6 +96,7 @@ impl HintedHandoff {
     fn due_targets(&self, backoff: &mut Backoff, passes_max: usize) -> Vec<Uuid> {
         let targets = self.puller.replica.hints.targets();
         backoff.retain(&targets);
+        self.refused.lock().retain(|target| targets.contains(target));
         let Some(installed) = self.puller.ring.load() else { return Vec::new() };
         let with_conditions = |target: Uuid| {
             (
@@ -148,31 +171,103 @@ impl HintedHandoff {
         (bytes, page.next)
     }
 
-    /// Sends the hint's object to all its [`receivers`]. If any receiver fails to store the object, the hint remains for a later pass.
+    /// Sends the hint's object to all its [`receivers`], or else to a quorum. If that fails, the hint remains for a later pass.
     async fn deliver(&self, installed: &InstalledRing, target: Uuid, hint: &StoredHint) -> Handoff {
-        let mut handoff = Handoff { is_complete: true, bytes: 0 };
-        let hint = &without_lost_overwrites(hint);
+        let (hint, mut stored, mut is_complete) = (&without_lost_overwrites(hint), Vec::new(), true);
         for receiver in receivers(installed, target, hint) {
-            if !self.is_reachable(installed, receiver) || !self.store_at(installed, receiver, hint).await {
-                handoff.is_complete = false;
-                return handoff;
+            match self.store_at(installed, receiver, hint, /* is_refused */ false).await {
+                Ok(()) => stored.push(receiver),
+                Err(Refusal::DiskFull) => self.refused.lock().extend([target]),
+                Err(Refusal::Other) => {
+                    is_complete = false;
+                    break;
+                }
             }
-            handoff.bytes += (hint.key.len() + hint.object.len()) as u64;
         }
-        handoff
+        if is_complete && self.refused.lock().contains(&target) {
+            is_complete = self.deliver_to_quorum(installed, target, hint, &mut stored).await;
+        }
+        Handoff { is_complete, bytes: ((hint.key.len() + hint.object.len()) * stored.len()) as u64 }
     }
 
-    async fn store_at(&self, installed: &InstalledRing, receiver: MemberIndex, hint: &StoredHint) -> bool {
-        // The version of the key's preference lists, which the receiver compares with its own.
-        let placement_epoch = installed.view.placement_epoch(hint.token);
-        if installed.me == Some(receiver) {
-            let stored = self.puller.replica.store(hint.token, &hint.key, hint.object.clone(), placement_epoch);
-            return stored.await.is_ok();
+    /// Extends `stored` until it includes a write quorum and a majority of each preference list. Returns whether it does.
+    async fn deliver_to_quorum(
+        &self,
+        installed: &InstalledRing,
+        target: Uuid,
+        hint: &StoredHint,
+        stored: &mut Vec<MemberIndex>,
+    ) -> bool {
+        let (ring, placement) = (installed.view.ring(), installed.placement(hint.token));
+        let is_quorum = |stored: &[MemberIndex]| {
+            let pending = placement.pending.iter().map(|pending| &pending.list);
+            pending.chain([&placement.preference]).all(|list| {
+                let (_, write_quorum) = ring.quorums.for_list(list.len());
+                list.iter().filter(|replica| stored.contains(replica)).count()
+                    >= write_quorum.max(list.len() / 2 + 1)
+            })
+        };
+        // Use reserves last, and that of the target last of all: the other replicas probably have the object.
+        let mut replicas = placement.replicas();
+        replicas.sort_by_key(|&replica| ring.member(replica).is_some_and(|member| member.incarnation == target));
+        for is_refused in [false, true] {
+            for &replica in &replicas {
+                let is_needed = !is_quorum(stored) && !stored.contains(&replica);
+                if is_needed && self.store_at(installed, replica, hint, is_refused).await.is_ok() {
+                    stored.push(replica);
+                }
+            }
         }
-        let Some(peer) = self.puller.peers.by_index(receiver) else { return false };
-        let request = peer.request(hint.key.clone(), placement_epoch, Operation::Store(hint.object.clone()));
+        is_quorum(stored)
+    }
+
+    /// With `is_refused`, the receiver may use a part of its reserve.
+    async fn store_at(
+        &self,
+        installed: &InstalledRing,
+        receiver: MemberIndex,
+        hint: &StoredHint,
+        is_refused: bool,
+    ) -> Result<(), Refusal> {
+        // The version of the key's preference lists, which the receiver compares with its own.
+        let (placement_epoch, object) = (installed.view.placement_epoch(hint.token), hint.object.clone());
+        if installed.me == Some(receiver) {
+            return self.store_locally(hint, placement_epoch, is_refused).await.map_err(|error| match error {
+                ReplicaError::Storage(StorageError::DiskFull { .. }) => Refusal::DiskFull,
+                _ => Refusal::Other,
+            });
+        }
+        let peer = self.puller.peers.by_index(receiver).filter(|peer| peer.is_up()).ok_or(Refusal::Other)?;
+        let operation = match is_refused {
+            true => {
+                Operation::Hint(Hint { incarnation: uuid_bytes(peer.incarnation()), object, is_optional: false })
+            }
+            false => Operation::Store(object),
+        };
         let time_limit = RESPONSE_TIMEOUT + Duration::from_secs(hint.object.len() as u64 / BYTES_PER_SECOND_MIN);
-        matches!(tokio::time::timeout(time_limit, request).await, Ok(Ok(reply::Result::Stored(_))))
+        match tokio::time::timeout(time_limit, peer.request(hint.key.clone(), placement_epoch, operation)).await {
+            Ok(Ok(reply::Result::Stored(_))) => Ok(()),
+            Ok(Ok(reply::Result::Failure(failure))) if failure.code == failure::Code::DiskFull as i32 => {
+                Err(Refusal::DiskFull)
+            }
+            _ => Err(Refusal::Other),
+        }
+    }
+
+    async fn store_locally(
+        &self,
+        hint: &StoredHint,
+        placement_epoch: u64,
+        is_refused: bool,
+    ) -> Result<(), ReplicaError> {
+        let (replica, object) = (&self.puller.replica, hint.object.clone());
+        if !is_refused {
+            return replica.store(hint.token, &hint.key, object, placement_epoch).await;
+        }
+        match replica.merge_refused_hint(hint.token, &hint.key, object, placement_epoch).await? {
+            Some(durable) => Ok(durable.await?),
+            None => Ok(()),
+        }
     }
 }
 
