@@ -85,8 +85,9 @@ pub(super) fn condition_to_await(
     if is_rebalancing {
         return Some("the rebalance is done".to_owned());
     }
+    let remedy = if observed.has_full_disk() { ", which full nodes refuse; add nodes or delete keys" } else { "" };
     let pending_hints = (node.status.hints > 0 && observed.must_deliver_hints(ring))
-        .then(|| format!("{} has delivered its hints", pod.name));
+        .then(|| format!("{} has delivered its hints{remedy}", pod.name));
     // `unmet_precondition` checks that the other members have all of this member's data.
     pending_hints.or_else(|| unmet_precondition(observed, ring, gone, member))
 }

@@ -450,6 +450,15 @@ impl Observed {
         ring.members.len() > usize::from(ring.quorums.n) || ring.quorums.w < 2 || !self.has_full_disk()
     }
 
+    /// Whether the hints for this incarnation may wait for a full node. Their holders keep them until a quorum has their writes, so
+    /// other nodes may stop or lose their volumes meanwhile.
+    pub(super) fn are_hints_refused(&self, ring: &Ring, target: &[u8]) -> bool {
+        match ring.members.iter().find(|member| member.incarnation.as_bytes() == target) {
+            Some(member) => self.serving_node(member.incarnation).is_some_and(|node| node.status.disk_full),
+            None => self.has_full_disk(),
+        }
+    }
+
     /// Whether this pod's volume has been [stranded](Volume::stranded) for at least `spec.replaceAfter`.
     pub(super) fn is_volume_lost(&self, desired: &Desired, pod: &Pod) -> bool {
         let stranded = self.volume(pod.ordinal).is_some_and(|volume| volume.stranded.is_some());

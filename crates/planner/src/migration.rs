@@ -242,11 +242,10 @@ fn blocker(
     }
     if ordinal_to_drain(desired, observed) == Some(pod.ordinal) {
         return condition_to_await(observed, ring, gone, pod, true).map(|_| {
-            match observed.has_full_disk() && pod.has_hints_for(|_| true) {
-                true => format!(
-                    "{} has hints to hand off, which full nodes refuse; add nodes or delete keys",
-                    pod.name
-                ),
+            match observed.has_full_disk() && (pod.has_hints_for(|_| true) || !desired.has_temporary_node) {
+                true => {
+                    format!("{} must hand off data, which full nodes refuse; add nodes or delete keys", pod.name)
+                }
                 false => format!("{} is handing off its data", pod.name),
             }
         });

@@ -218,7 +218,9 @@ pub(super) fn unmet_precondition(
         return Some(format!("{} has copied its partitions", copying.name));
     }
     // Hints for the replaced member do not matter: they will be delivered to the new replicas of its partitions.
-    let has_pending_hints = |pod: &&Pod| pod.has_hints_for(|target| target != replaced.incarnation.as_bytes());
+    let is_awaited =
+        |target: &[u8]| target != replaced.incarnation.as_bytes() && !observed.are_hints_refused(ring, target);
+    let has_pending_hints = |pod: &&Pod| pod.has_hints_for(is_awaited);
     let holder = observed.pods.iter().find(has_pending_hints).filter(|_| observed.must_deliver_hints(ring));
     holder.map(|pod| format!("{} has delivered its hints", pod.name))
 }

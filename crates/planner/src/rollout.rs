@@ -181,13 +181,10 @@ fn unhealthy_pod(
     // Hints come last, because they are often a consequence of the faults above.
     let are_hints_awaited = !is_next_silent && observed.must_deliver_hints(ring);
     let holders = observed.pods.iter().filter(|pod| pod.ordinal < workload.replicas && are_hints_awaited);
-    let remedy = if observed.has_full_disk() { ", which full nodes refuse; add nodes or delete keys" } else { "" };
-    holders.filter(|pod| !is_next_faulty || pod.uid != next.uid).find_map(|pod| {
-        let status = &pod.serving()?.status;
-        let may_remain = !status.hint_targets.is_empty() && are_among(&status.hint_targets, &may_lag);
-        (status.hints > 0 && !may_remain)
-            .then(|| format!("{} still has {} hints to deliver{remedy}", pod.name, status.hints))
-    })
+    let is_awaited = |target: &[u8]| !are_among(&[target], &may_lag) && !observed.are_hints_refused(ring, target);
+    let holder =
+        holders.filter(|pod| !is_next_faulty || pod.uid != next.uid).find(|pod| pod.has_hints_for(is_awaited))?;
+    Some(format!("{} still has {} hints to deliver", holder.name, holder.serving()?.status.hints))
 }
 
 /// Returns the slow members other than `next`, if the rest form all quorums. Under load, slow members may never receive all their

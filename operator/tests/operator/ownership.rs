@@ -96,6 +96,8 @@ async fn foreign_objects_are_reported_and_left_unchanged() {
             assert!(message.ends_with(advice), "{message}");
             assert_eq!(error.code(), "ObjectNotOwned");
             assert_eq!(server.writes(), [], "{path}");
+            server.remove(path);
+            reconcile(&server).await.expect(path);
         }
     }
 }

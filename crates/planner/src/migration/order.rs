@@ -26,14 +26,18 @@ pub(super) fn volumes<'a>(desired: &'a Desired, observed: &'a Observed) -> impl 
     })
 }
 
-/// Returns the volume to replace next, with its pod. A node that cannot start goes first, because a drain may be waiting for it.
+/// Returns the volume to replace next, with its pod. A node that cannot start goes first, because a drain may be waiting for it. One
+/// with hints for full nodes goes last, because they accept them on their new volumes.
 pub(super) fn next_volume<'a>(
     desired: &'a Desired,
     observed: &'a Observed,
     ring: &Ring,
 ) -> Option<(&'a Volume, &'a Pod)> {
     let with_pods = volumes(desired, observed).filter_map(|volume| Some((volume, observed.pod(volume.ordinal)?)));
-    with_pods.min_by_key(|(_, pod)| (!is_displaced(desired, observed, pod), !is_leaving(ring, pod)))
+    let has_refused_hints = |pod: &Pod| observed.has_full_disk() && pod.has_hints_for(|_| true);
+    with_pods.min_by_key(|(_, pod)| {
+        (!is_displaced(desired, observed, pod), !is_leaving(ring, pod), has_refused_hints(pod))
+    })
 }
 
 /// Whether a pod cannot start, because it may not run on the host of its volume.

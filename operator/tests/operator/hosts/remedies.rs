@@ -28,7 +28,7 @@ fn full_nodes_get_larger_volumes_although_they_refuse_hints() {
     for spare_hosts in 0..2 {
         let mut fleet = Fleet::on_hosts(3 + spare_hosts, 3, 1);
         fleet.world.migration.has_disposable_volumes = true;
-        fleet.world.fill_disks();
+        fleet.world.fill_disks_with_hints_for_all();
         raise_size(&mut fleet.world);
         fleet.settle();
         assert!(!fleet.world.has_full_disk() && replacements(&fleet.world) == 3);
@@ -36,9 +36,49 @@ fn full_nodes_get_larger_volumes_although_they_refuse_hints() {
 }
 
 #[test]
+fn full_nodes_without_hints_get_larger_volumes_first() {
+    for (replicas, w) in [(6, 2), (3, 1)] {
+        let mut fleet = Fleet::on_hosts(4, replicas, 1);
+        fleet.world.desired.quorums.w = w;
+        fleet.settle();
+        fleet.world.fill_disks();
+        raise_size(&mut fleet.world);
+        fleet.settle();
+        assert!(!fleet.world.has_full_disk() && replacements(&fleet.world) == replicas as usize);
+    }
+}
+
+/// That node takes the write with an ordinary delivery, and would then have the only copy.
+#[test]
+fn full_disk_does_not_waive_the_hints_for_a_node_with_space() {
+    let mut fleet = Fleet::new(6, 1);
+    let target = fleet.world.volumes[&1].node.incarnation;
+    let node = &mut fleet.world.volumes.get_mut(&2).unwrap().node;
+    (node.faults.disk_bytes, node.faults.hint_targets) = (Some(node.bytes()), vec![target]);
+    raise_size(&mut fleet.world);
+    fleet.run(60);
+    assert_eq!(replacements(&fleet.world), 0);
+}
+
+/// With w = 1, a node must hand off its data before it gives up its volume.
+#[test]
+fn full_nodes_with_the_only_copies_wait_for_more_nodes() {
+    let mut fleet = Fleet::new(6, 1);
+    fleet.world.desired.quorums.w = 1;
+    fleet.settle();
+    fleet.world.fill_disks();
+    raise_size(&mut fleet.world);
+    fleet.run(30);
+    assert_condition(&fleet.world, "Ready", &["False", "add nodes"]);
+    fleet.world.desired.replicas = 12;
+    fleet.settle();
+    assert!(!fleet.world.has_full_disk() && replacements(&fleet.world) == 6);
+}
+
+#[test]
 fn refused_hints_that_may_count_toward_quorums_wait_for_more_nodes() {
     let mut fleet = Fleet::new(6, 1);
-    fleet.world.fill_disks();
+    fleet.world.fill_disks_with_hints_for_all();
     raise_size(&mut fleet.world);
     fleet.run(30);
     assert_condition(&fleet.world, "Ready", &["False", "which full nodes refuse; add nodes"]);
@@ -70,11 +110,6 @@ fn full_cluster_accepts_writes_again_after_random_remedies() {
             reboot(&mut fleet, host);
         }
         fleet.is_file_system_full = false;
-        let asks_for_nodes = |reason: &Reason| reason.to_string().contains("add nodes");
-        if fleet.run(300).waiting.iter().any(asks_for_nodes) {
-            assert!(replicas > 3, "three nodes need only larger volumes");
-            fleet.world.desired.replicas += 3;
-        }
         run_until(&mut fleet, |fleet| !fleet.world.has_full_disk() && fleet.unavailable() == 0);
         assert_eq!(fleet.world.loss, None);
     }
@@ -138,6 +173,36 @@ fn first_ring_is_created_once_a_corrupt_config_map_is_deleted() {
     world.config_map = Some(Err(()));
     advice(&mut world, "RingDamaged");
     world.config_map = None;
+    world.converge();
+}
+
+#[test]
+fn lost_ring_is_restored_or_created_again() {
+    for has_config_map in [true, false] {
+        let mut world = running(3, "abc");
+        let saved = world.config_map.take();
+        (0..3).for_each(|ordinal| world.lose_volume(ordinal));
+        advice(&mut world, "RingLost");
+        if has_config_map {
+            world.config_map = saved;
+            advice(&mut world, "DataLost");
+            world.abandoned_incarnations = world.destroyed.clone();
+        } else {
+            world.recreate();
+            world.volumes.clear();
+        }
+        world.converge();
+    }
+}
+
+#[test]
+fn ring_is_planned_once_a_cloned_volume_is_deleted() {
+    let mut world = World::new(3, 1);
+    world.tick();
+    world.volumes.get_mut(&1).unwrap().node.incarnation = world.volumes[&0].node.incarnation;
+    assert!(advice(&mut world, "Unplannable").to_string().contains("is requested twice"));
+    world.volumes.remove(&1);
+    world.pods.remove(&1);
     world.converge();
 }
 

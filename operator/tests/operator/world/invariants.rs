@@ -80,7 +80,7 @@ impl World {
             return;
         }
         let has_fallbacks = self.ring().unwrap().members.len() > self.desired.quorums.n.into();
-        assert!(!has_fallbacks || node.faults.refused_hints == 0, "hints that count toward quorums are lost");
+        assert!(!has_fallbacks || node.faults.refusing.is_empty(), "hints that count toward quorums are lost");
         // `deleted` means that the PVC was deleted, so the volume disappears with its pod.
         if self.volumes[&ordinal].deleted {
             return self.check_other_replicas_exist(node.incarnation);

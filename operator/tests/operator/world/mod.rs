@@ -15,6 +15,7 @@ use dynamo::ring::{COPY_BYTES_PER_SECOND, MemberState, Quorums, Ring};
 use dynamo::token::{HashKey, PartitionCount};
 use node::FakeNode;
 use rand::rngs::StdRng;
+use rand::seq::SliceRandom;
 use rand::{Rng, SeedableRng};
 use std::collections::{BTreeMap, BTreeSet};
 use uuid::Uuid;
@@ -233,9 +234,9 @@ impl World {
 
     /// Lets nodes copy and drop partitions, deliver hints, and gossip the ring.
     fn step_nodes(&mut self) {
-        if !self.has_full_disk() {
-            self.volumes.values_mut().for_each(|volume| volume.node.faults.refused_hints = 0);
-        }
+        let nodes = self.volumes.values().map(|volume| &volume.node);
+        let full: Vec<Uuid> = nodes.filter(|node| node.is_full()).map(|node| node.incarnation).collect();
+        self.volumes.values_mut().for_each(|volume| volume.node.faults.refusing.retain(|id| full.contains(id)));
         // `quarantine` returns a reason if the node's data is corrupt or belongs to another cluster.
         let serves = |ordinal| self.volumes[ordinal].node.quarantine(self.desired.cluster).is_none();
         let up = self.pods.iter().filter(|(ordinal, pod)| !pod.silent && serves(ordinal));
@@ -261,11 +262,22 @@ impl World {
         }
     }
 
-    /// Fills every disk. Each node is left with hints that the others refuse.
+    /// Fills the disks in a random order. Each node is left with hints for those that were full before it.
     pub fn fill_disks(&mut self) {
-        for FakeVolume { node, .. } in self.volumes.values_mut() {
-            (node.faults.disk_bytes, node.faults.refused_hints) = (Some(node.bytes()), 35);
+        let mut nodes: Vec<&mut FakeNode> = self.volumes.values_mut().map(|volume| &mut volume.node).collect();
+        nodes.shuffle(&mut self.rng);
+        let mut full = Vec::new();
+        for node in nodes {
+            (node.faults.disk_bytes, node.faults.refusing) = (Some(node.bytes()), full.clone());
+            full.push(node.incarnation);
         }
+    }
+
+    /// Fills every disk, and leaves each node with hints for all others. Nodes up to 0.9.0 keep every hint that is refused.
+    pub fn fill_disks_with_hints_for_all(&mut self) {
+        self.fill_disks();
+        let all: Vec<Uuid> = self.volumes.values().map(|volume| volume.node.incarnation).collect();
+        self.volumes.values_mut().for_each(|volume| volume.node.faults.refusing = all.clone());
     }
 
     pub fn has_full_disk(&self) -> bool {

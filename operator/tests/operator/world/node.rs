@@ -56,8 +56,8 @@ pub struct Faults {
     pub hint_targets: Vec<Uuid>,
     /// The size of a small disk, which is full while the node stores that much.
     pub disk_bytes: Option<u64>,
-    /// Number of hints that cannot be delivered while any disk is full.
-    pub refused_hints: u64,
+    /// The members that refuse the node's hints while they are full.
+    pub refusing: Vec<Uuid>,
 }
 
 impl FakeNode {
@@ -139,8 +139,15 @@ impl FakeNode {
             epoch: self.ring.as_ref().map_or(0, |ring| ring.epoch),
             assigned_partitions: u32::try_from(listed.len()).unwrap(),
             disk_full: self.is_full(),
-            hints: self.hints + self.faults.refused_hints + self.faults.hint_targets.len() as u64,
-            hint_targets: self.faults.hint_targets.iter().copied().map(annulus_proto::uuid_bytes).collect(),
+            hints: self.hints + (self.faults.refusing.len() + self.faults.hint_targets.len()) as u64,
+            hint_targets: self
+                .faults
+                .hint_targets
+                .iter()
+                .chain(&self.faults.refusing)
+                .copied()
+                .map(annulus_proto::uuid_bytes)
+                .collect(),
             unreachable: self.faults.unreachable.iter().copied().map(annulus_proto::uuid_bytes).collect(),
             symptoms: self.faults.symptoms.clone(),
             commit_age_ms: self.faults.commit_age_ms,
