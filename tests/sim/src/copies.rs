@@ -11,7 +11,7 @@ use annulus_replication::replica::split_storage_key;
 use bytes::Bytes;
 use dynamo::object::{Actor, Context, Dot, Object};
 use dynamo::ring::RingView;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use uuid::Uuid;
 
@@ -30,6 +30,8 @@ pub struct CopyTracker {
     pub rings: Vec<RingView>,
     /// Violations: hints that were removed before their targets had the data.
     pub undelivered: Vec<String>,
+    /// The disks that have been full.
+    pub full_disks: BTreeSet<u64>,
     /// For each disk and key, the highest counter ever stored for each actor.
     highest_counters: BTreeMap<(u64, Bytes), BTreeMap<Actor, u64>>,
 }
@@ -73,7 +75,7 @@ impl CopyTracker {
     }
 
     /// Records that a disk has removed a hint. If the hint's data `must_survive`, it must have reached either the node that the hint
-    /// was for (its *target*), or all of the key's replicas in some version of the ring.
+    /// was for (its *target*), or all of the key's replicas in some version of the ring. A majority of them can replace a full node.
     pub fn record_hint_removal(&mut self, disk: u64, hint_key: &Bytes, key: &Bytes) {
         let Some(locations) = self.by_key.get_mut(key) else { return };
         let Some(removed) = locations.remove(&(disk, Some(hint_key.clone()))) else { return };
@@ -90,12 +92,17 @@ impl CopyTracker {
         let target = hint_key.get(..16).and_then(|id| Uuid::from_slice(id).ok());
         let token = split_storage_key(&hint_key.slice(16.min(hint_key.len())..)).map(|(token, _)| token);
         let (Some(target), Some(token)) = (target, token) else { return };
-        let all_have_received = |ring: &RingView| {
+        let was_full = |incarnation: Uuid| self.full_disks.contains(&incarnation.as_u64_pair().1);
+        let is_delivered = |ring: &RingView| {
             let replicas = ring.placement(ring.partition(token)).map(|placement| placement.replicas());
             let replicas = replicas.unwrap_or_default().into_iter().filter_map(|member| ring.member(member));
-            replicas.map(|member| member.incarnation).all(has_received)
+            let (reached, missed): (Vec<_>, Vec<_>) =
+                replicas.map(|member| member.incarnation).partition(|&id| has_received(id));
+            let are_refusals =
+                (missed.contains(&target) && was_full(target)) || missed.iter().all(|&id| was_full(id));
+            missed.is_empty() || (are_refusals && reached.len() > usize::from(ring.ring().quorums.n) / 2)
         };
-        if !has_received(target) && !self.rings.iter().any(all_have_received) {
+        if !has_received(target) && !self.rings.iter().any(is_delivered) {
             let key = String::from_utf8_lossy(key);
             self.undelivered
                 .push(format!("a hint of {key} for {target} was removed before all replicas had its data"));

@@ -337,7 +337,9 @@ impl Nemesis {
                 (None, format!("{name}: {commits} commits fail, written anyway: {are_written}"))
             }
             _ => {
-                self.shared.volume(node).disk.set_free_bytes(0);
+                let volume = self.shared.volume(node);
+                volume.disk.set_free_bytes(0);
+                self.shared.oracle.lock().record_full_disk(volume.incarnation.as_u64_pair().1);
                 (Some(Recovery::DiskFull(node)), name)
             }
         }

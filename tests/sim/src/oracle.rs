@@ -110,6 +110,11 @@ impl Oracle {
         self.copies.record_hint_removal(incarnation, hint_key, key);
     }
 
+    /// Records that a disk has become full.
+    pub fn record_full_disk(&mut self, incarnation: u64) {
+        self.copies.full_disks.insert(incarnation);
+    }
+
     /// Records that a disk was destroyed.
     pub fn record_disk_loss(&mut self, incarnation: u64) {
         self.copies.forget_disk(incarnation);
