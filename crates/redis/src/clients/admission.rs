@@ -13,6 +13,8 @@ use tokio::time::Instant;
 
 /// With fewer concurrent requests, too few would share each message and each sync.
 const LIMIT_MIN: usize = 64;
+/// The queue has room for at least this many requests.
+const QUEUE_MIN: usize = 16;
 /// The queue is full when it has as many requests as the node finishes in the *tolerated wait*. That time falls to the minimum when
 /// a client gives up, and rises by one step in each interval.
 const TOLERATED_WAIT_MIN: Duration = Duration::from_millis(250);
@@ -126,7 +128,8 @@ impl Admission {
         let state = &mut *self.0.lock();
         let elapsed = std::mem::replace(&mut state.interval_started, Instant::now()).elapsed().max(INTERVAL_MIN);
         state.finished_per_second = std::mem::take(&mut state.finished) as f64 / elapsed.as_secs_f64();
-        state.limit = execution_time.map_or(state.limit.saturating_mul(2), |time| state.finished_in(time));
+        state.limit =
+            execution_time.map_or(state.limit.saturating_mul(2), |time| state.finished_in(time).max(LIMIT_MIN));
         state.tolerated_wait = (state.tolerated_wait + TOLERATED_WAIT_STEP).min(TOLERATED_WAIT_MAX);
         state.interval += 1;
         state.is_under_pressure = execution_time.is_some();
@@ -150,11 +153,6 @@ impl Admission {
         self.0.lock().vacancies()
     }
 
-    pub(crate) fn is_half_full(&self) -> bool {
-        let state = self.0.lock();
-        state.vacancies() * 2 <= state.finished_in(state.tolerated_wait)
-    }
-
     /// Whether any request waits for its turn, or overdue ones fill the queue.
     pub(crate) fn has_queue(&self) -> bool {
         let state = self.0.lock();
@@ -169,7 +167,7 @@ impl Admission {
 
 impl State {
     fn finished_in(&self, time: Duration) -> usize {
-        ((self.finished_per_second * time.as_secs_f64()) as usize).max(LIMIT_MIN)
+        (self.finished_per_second * time.as_secs_f64()) as usize
     }
 
     fn valid_permits(&self) -> usize {
@@ -182,7 +180,7 @@ impl State {
 
     fn vacancies(&self) -> usize {
         let overdue = if self.is_under_pressure { self.running[VALID_INTERVALS..].iter().sum() } else { 0 };
-        self.finished_in(self.tolerated_wait).saturating_sub(self.waiting + overdue)
+        self.finished_in(self.tolerated_wait).max(QUEUE_MIN).saturating_sub(self.waiting + overdue)
     }
 
     fn grant(&mut self, count: usize) -> Permits {
@@ -245,10 +243,10 @@ mod tests {
         let (admission, overdue) = at_the_limit();
         (0..VALID_INTERVALS).for_each(|_| admission.adjust(UNDER_PRESSURE));
         assert!(admission.vacancies() == 0 && admission.has_queue());
-        admission.release(overdue);
-        assert_eq!(admission.vacancies(), 1);
-        admission.adjust(None);
-        assert_eq!(admission.vacancies(), LIMIT_MIN);
+        (1..overdue.count).for_each(|_| admission.release(overdue));
+        assert_eq!(admission.vacancies(), QUEUE_MIN - 1);
+        (0..2).for_each(|_| admission.adjust(None));
+        assert_eq!(admission.vacancies(), QUEUE_MIN);
     }
 
     #[tokio::test(start_paused = true)]

@@ -24,8 +24,10 @@ const HOLD_MAX: Duration = Duration::from_secs(4);
 /// Maximum number of held connections. Further ones wait in the kernel, because accepting and refusing a connection costs about as
 /// much CPU time as a request.
 const HELD_MAX: usize = 32;
-/// How many closed connections one review refuses while the queue is at least half full. Each makes room to accept another one.
-const BUSY_REFUSALS_MAX: usize = 4;
+/// While requests wait for their turn, a review refuses one closed connection for this many vacancies, but at least
+/// `BUSY_REFUSALS_MIN`. Each makes room to accept another one, which a small node cannot afford often.
+const VACANCIES_PER_REFUSAL: usize = 64;
+const BUSY_REFUSALS_MIN: usize = 4;
 
 /// The connections that wait for their admission.
 pub(crate) struct HeldConnections<IO> {
@@ -79,7 +81,8 @@ impl<IO: ClientIo> HeldConnections<IO> {
     pub(crate) fn review(&mut self, admission: &Admission) -> Review<IO> {
         let (mut admitted, mut refused, vacancies) = (Vec::new(), Vec::new(), admission.vacancies());
         let (all_fit, now) = (self.connections.len() <= vacancies, Instant::now());
-        let refusals_max = if admission.is_half_full() { BUSY_REFUSALS_MAX } else { HELD_MAX };
+        let affordable = (vacancies / VACANCIES_PER_REFUSAL).max(BUSY_REFUSALS_MIN);
+        let refusals_max = if admission.has_queue() { affordable } else { HELD_MAX };
         for (io, endpoints, since) in std::mem::take(&mut self.connections).into_iter().rev() {
             let is_closed = io.is_read_closed();
             if (is_closed && refused.len() < refusals_max) || (!all_fit && now - since >= HOLD_MAX) {
