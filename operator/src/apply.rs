@@ -402,7 +402,11 @@ impl ActionExecutor<'_> {
     async fn request_certificate(&self) -> Result<(), ApplyError> {
         let Some(certificate) = &self.desired_objects.certificate else { return Ok(()) };
         self.apply_object(certificate).await.map(drop).map_err(|error| match error {
-            ApplyError::Write { source: kube::Error::Api(status), .. } if status.is_not_found() => {
+            // Without the CRD, the response is plain text, and has no reason.
+            ApplyError::Read { source: kube::Error::Api(status), .. }
+            | ApplyError::Write { source: kube::Error::Api(status), .. }
+                if status.code == 404 =>
+            {
                 ApplyError::NoCertManager
             }
             error => error,

@@ -3,7 +3,10 @@
 //! Each test creates a `KeyValueCluster` named `kv`, and controls it through the handle `kvc`. The Secret `kv-authority` holds the
 //! CA's keys, and the Secret `kv-peers` holds the nodes' certificate.
 
-use crate::harness::{Failures, WAIT_TIMEOUT, clean_up, cluster, kill_operator, load, verify};
+use crate::harness::{
+    Failures, WAIT_TIMEOUT, clean_up, cluster, eventually, kill_operator, load, verify, wait_for_condition,
+    wait_for_event,
+};
 use annulus_pki::{Authority, Role, Subject, UnixTime};
 use annulus_tests::kvc::{Kvc, kubectl_ok};
 use anyhow::{Context, ensure};
@@ -60,6 +63,11 @@ async fn certificates_and_their_authority_are_renewed_under_load_without_a_resta
     }
     println!("all nodes have the new certificate after {:.0} s", started.elapsed().as_secs_f64());
 
+    // Damage the CA's Secret. The status advises deleting it.
+    let damage = r#"[{"op": "remove", "path": "/data"}]"#;
+    kubectl_ok(&["-n", &kvc.namespace, "patch", "secret", "kv-authority", "--type=json", "-p", damage], NO_STDIN)
+        .await?;
+    wait_for_condition(&kvc, "Progressing", "False CredentialsUnusable").await?;
     // Delete the CA's Secret, so that the operator rotates the CA. Each step of the rotation changes the nodes' Secret. Kill the
     // operator after each step.
     let old_ca = ca_bundle(&kvc).await?;
@@ -90,14 +98,18 @@ async fn certificates_and_their_authority_are_renewed_under_load_without_a_resta
 #[tokio::test]
 #[ignore = "needs a Kubernetes: make e2e"]
 async fn nodes_present_the_issuers_certificate_to_clients() -> anyhow::Result<()> {
+    let nodes = 1;
+    let kvc = cluster("issuer", nodes, "replicationFactor: 1").await?;
+    kvc.patch(r#"{"spec": {"tls": {"issuerRef": {"name": "company"}}}}"#).await?;
+    wait_for_event(&kvc, "NoCertManager").await?;
     kubectl_ok(&["apply", "-f", "-"], CERT_MANAGER_CRD).await?;
-    let (nodes, extra_spec) = (1, "replicationFactor: 1\ntls: {issuerRef: {name: company}}");
-    let kvc = cluster("issuer", nodes, extra_spec).await?;
+    kvc.wait_until_settled(nodes, WAIT_TIMEOUT).await?;
     presented_certificates(&kvc, &ca_bundle(&kvc).await?)
         .await
         .context("nodes must present the cluster's own certificate until the new one is issued")?;
     let get_certificate =
         ["-n", &kvc.namespace, "get", "certificate", "kv-clients", "-o", "jsonpath={.spec.secretName}"];
+    eventually(async || kubectl_ok(&get_certificate, NO_STDIN).await.map(drop)).await?;
     let secret = kubectl_ok(&get_certificate, NO_STDIN).await?;
 
     // Issue the certificate as cert-manager would.

@@ -4,7 +4,7 @@
 //! A `Kvc` is a test's handle on one `KeyValueCluster`. `cluster` creates one in a new namespace, and `load` fills it with data and
 //! starts a workload. The workload records its writes in a `Ledger`, against which the data is verified.
 
-use crate::harness::{WAIT_TIMEOUT, clean_up, cluster, fresh_namespace, load, manifest};
+use crate::harness::{WAIT_TIMEOUT, clean_up, cluster, fresh_namespace, load, manifest, wait_for_condition};
 use annulus_operator::crd::KeyValueCluster;
 use annulus_tests::kvc::{Kvc, kubectl_ok};
 use annulus_tests::ledger::Ledger;
@@ -188,5 +188,31 @@ async fn recreated_cluster_adopts_orphaned_objects() -> anyhow::Result<()> {
     ensure!(Some(owner) == kvc.get().await?.metadata.uid, "the backup CronJob was not adopted");
     let tally = workload::verify(&[kvc.address_with_credentials(None).await?], &ledger).await?;
     ensure!(tally.lost == 0 && tally.wrong == 0, "{tally:?}");
+    clean_up(&kvc).await
+}
+
+#[tokio::test]
+#[ignore = "needs a Kubernetes: make e2e"]
+async fn commands_of_the_manual_save_the_deleted_claims_of_orphaned_pods() -> anyhow::Result<()> {
+    fresh_namespace("owned").await?;
+    let kvc = Kvc::new(kube::Client::try_default().await?, "owned", "kv");
+    let manifest = manifest("kv", "replicas: 2\nreplicationFactor: 2\npartitions: 16");
+    kvc.apply(&manifest).await?;
+    kvc.wait_until_settled(2, WAIT_TIMEOUT).await?;
+    let ledger = load(&kvc).await?.1.stop().await?;
+    delete(&kvc, &["kvc", "kv", "--cascade=orphan"]).await?;
+    kubectl_ok(&["-n", "owned", "wait", "kvc/kv", "--for=delete", "--timeout=60s"], NO_STDIN).await?;
+    delete(&kvc, &["pvc", "--all"]).await?;
+    kvc.apply(&manifest).await?;
+    wait_for_condition(&kvc, "Ready", "once it no longer owns its PVCs").await?;
+
+    let names = ["-n", "owned", "get", "pvc", "-o", "jsonpath={.items[*].spec.volumeName}"];
+    let (_, remedy) =
+        include_str!("../../docs/troubleshooting.md").split_once("### ClaimsOwned").context("no remedy")?;
+    let remedy = remedy.replace("VOLUME VOLUME", &kubectl_ok(&names, NO_STDIN).await?);
+    run_suggested_command(&remedy.replace("demo", "kv").replace("kubectl ", "kubectl -n owned "), "```sh", "```")
+        .await?;
+    kvc.wait_until_settled(2, WAIT_TIMEOUT).await?;
+    verify_all(&kvc, &ledger).await?;
     clean_up(&kvc).await
 }

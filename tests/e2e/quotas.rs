@@ -1,4 +1,4 @@
-//! Tests the archiver, backups and restores in a namespace with a `LimitRange` and a `ResourceQuota`.
+//! Tests nodes, the archiver, backups and restores in a namespace with a `LimitRange` and a `ResourceQuota`.
 
 use crate::backups::is_backed_up;
 use crate::following::{CLAIM, has_condition};
@@ -71,5 +71,23 @@ async fn jobs_satisfy_a_limit_range_and_report_an_exceeded_quota() -> anyhow::Re
     copy.wait_until_settled(1, WAIT_TIMEOUT).await?;
     let cart: String = connect(&copy.address_with_credentials(None).await?).await?.get("cart").await?;
     ensure!(cart == "pears", "the restored value is {cart}");
+    clean_up(&kvc).await
+}
+
+#[tokio::test]
+#[ignore = "needs a Kubernetes: make e2e"]
+async fn refused_pods_start_once_the_quota_is_raised_or_they_fit() -> anyhow::Result<()> {
+    fresh_namespace("refused").await?;
+    let kvc = Kvc::new(kube::Client::try_default().await?, "refused", "kv");
+    kvc.apply(&quota("512Mi")).await?;
+    kvc.apply(&manifest("kv", "replicas: 1\nreplicationFactor: 1\npartitions: 16")).await?;
+    wait_for_condition(&kvc, "Ready", "refuses to create 1 of the pods").await?;
+    kvc.patch(r#"{"spec": {"resources": {"limits": {"memory": "512Mi"}}}}"#).await?;
+    kvc.wait_until_settled(1, WAIT_TIMEOUT).await?;
+
+    kvc.patch(r#"{"spec": {"replicas": 2}}"#).await?;
+    wait_for_condition(&kvc, "Ready", "refuses to create 1 of the pods").await?;
+    kvc.apply(&quota("1Gi")).await?;
+    kvc.wait_until_settled(2, WAIT_TIMEOUT).await?;
     clean_up(&kvc).await
 }
