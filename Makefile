@@ -208,7 +208,7 @@ sim-short: ## Simulate the first 50 seeds
 	$(MAKE) --no-print-directory sim SEEDS=50
 
 FAULT_TOOLS := tests/packages.sh strace=strace xfs_io=xfsprogs mkfs.xfs=xfsprogs iptables=iptables ip=iproute2 faketime=faketime
-BENCH_TOOLS := tests/packages.sh redis-server=redis-server redis-cli=redis-tools etcd=etcd-server
+BENCH_TOOLS := tests/packages.sh redis-server=redis-server redis-cli=redis-tools etcd=etcd-server ss=iproute2
 
 # The fuzz tests, which `make unit` runs for a second each. Selected by package or, for unit tests, by name.
 FUZZ := $(TEST) --test algorithms --test operator -- --nocapture --test-threads=16 fuzz:: && \
@@ -368,12 +368,11 @@ crds: ## Generate the chart's CRDs, which crds/ links to, from the operator's ty
 		{ print > ("charts/annulus/files/" kind ".annulus.dev.yaml") }'
 
 .PHONY: bench
-bench: ## All figures of docs/performance.md, in one run of about two hours. Needs root
+bench: ## The tables of docs/performance.md and docs/sizing.md, with the release build, or other sections: ONLY=overload. Needs root
 	$(BENCH_TOOLS)
-	$(BUILD) --profile fast --bin annulus-node --bin annulus-bench
-	bench/run.sh '$(CARGO_TARGET_DIR)/fast/annulus-bench'
+	bench/run.sh $(ONLY)
 
-# The workload to profile, by its name in `make bench`: make profile LOAD="get ×16"
+# The workload to profile, by its name in `annulus-bench compare`: make profile LOAD="get ×16"
 LOAD ?= put
 empty :=
 
@@ -391,6 +390,7 @@ bench-short: ## Smoke-test the benchmarks with the debug binaries; does not meas
 	'$(CARGO_TARGET_DIR)/debug/annulus-bench' growth --nodes 3,4 --clients 24 --cpu-percent 25 --keys 2000 --seconds 0.5 --rounds 1
 	'$(CARGO_TARGET_DIR)/debug/annulus-bench' ycsb "$$(bench/ycsb/install.sh)" --sync group --records 200 --warm-up-seconds 0 --seconds 0.5 --rounds 1
 	'$(CARGO_TARGET_DIR)/debug/annulus-bench' archive --clients 4 --keys 500 --interval 0.5 --intervals 2 --rounds 1 --megabytes 1 --worker-megabytes 2
+	'$(CARGO_TARGET_DIR)/debug/annulus-bench' sizing --nodes 3 --count 500 --rounds 1
 	'$(CARGO_TARGET_DIR)/debug/annulus-bench' trips --rounds 1
 	'$(CARGO_TARGET_DIR)/debug/annulus-bench' queues --workers 20 --jobs 50 --consumers 200 --keys 2000 --rounds 1
 	'$(CARGO_TARGET_DIR)/debug/annulus-bench' transactions --nodes 3 --clients 16 --keys 2000 --script-keys 500 --seconds 0.5 --rounds 1

@@ -154,6 +154,12 @@ fn workloads() -> Vec<Workload> {
         keys: Some(DOCUMENTS),
         ..Workload::new(name, 1, command)
     };
+    let waiting = |name, command: &str| Workload {
+        // Let the replicas catch up with the earlier rows.
+        setup: ["INCR counter", "WAIT 2 60000"].map(String::from).into(),
+        waits: true,
+        ..Workload::new(name, 1, command)
+    };
     vec![
         Workload::new("GET", 1, "GET key:__rand_int__"),
         Workload::new("GET ×16", 16, "GET key:__rand_int__"),
@@ -161,12 +167,8 @@ fn workloads() -> Vec<Workload> {
         Workload::new("SET ×16", 16, &format!("SET key:__rand_int__ {value}")),
         Workload::new("MSET of 10 keys", 1, &format!("MSET{pairs}")),
         Workload::new("INCR", 1, "INCR counter:__rand_int__"),
-        Workload {
-            // Let the replicas catch up with the earlier rows.
-            setup: ["INCR counter", "WAIT 2 60000"].map(String::from).into(),
-            waits: true,
-            ..Workload::new("INCR and WAIT 1", 1, &format!("INCR counter:{NUMBER}"))
-        },
+        waiting("INCR and WAIT 1", &format!("INCR counter:{NUMBER}")),
+        waiting("SET and WAIT 1", &format!("SET key:{NUMBER} {value}")),
         Workload::new("HSET", 1, &format!("HSET hash:__rand_int__ field {changing_value}")),
         Workload {
             keys: Some(1 << 30),

@@ -27,6 +27,7 @@ mod ring;
 mod rounds;
 mod sessions;
 mod sizes;
+mod sizing;
 mod systems;
 mod transactions;
 mod trips;
@@ -66,6 +67,8 @@ enum Benchmark {
     Databases(databases::Arguments),
     /// Measure CPU and memory use in rings of several sizes, while idle and while keys are deleted.
     Sizes(sizes::Arguments),
+    /// Measure the CPU time, network traffic and disk writes of single commands.
+    Sizing(sizing::Arguments),
     /// Count the round trips between nodes and the disk syncs for which a client waits.
     Trips(trips::Arguments),
     /// Measure throughput and CPU time by ring size, for standalone, sidecar and cluster clients. Needs root.
@@ -112,6 +115,7 @@ fn run(benchmark: Benchmark) -> anyhow::Result<()> {
         Benchmark::Transactions(arguments) => transactions::run(&arguments),
         Benchmark::Pipelines(arguments) => pipelines::run(&arguments),
         Benchmark::Sizes(arguments) => sizes::run(&arguments),
+        Benchmark::Sizing(arguments) => sizing::run(&arguments),
         Benchmark::Trips(arguments) => trips::run(&arguments),
         Benchmark::Demand(arguments) => demand::run(&arguments),
         Benchmark::Growth(arguments) => runtime()?.block_on(growth::run(&arguments)),

@@ -1,4 +1,4 @@
-//! Reads the CPU time and memory use of processes from `/proc`.
+//! Reads the CPU time, memory use and disk writes of processes from `/proc`.
 
 use anyhow::Context;
 use std::time::{Duration, Instant};
@@ -38,6 +38,22 @@ pub fn wait_until_idle(pids: &[u32], timeout: Duration) -> anyhow::Result<bool> 
 /// Fails if `/proc` cannot be read or parsed.
 pub fn own_cpu_time() -> anyhow::Result<Duration> {
     read_cpu_time("self")
+}
+
+/// Returns the total number of bytes that these processes have written to disk.
+///
+/// # Errors
+/// Fails if one of the processes has exited.
+pub fn written_bytes(pids: &[u32]) -> anyhow::Result<u64> {
+    let read = |pid: &u32| -> anyhow::Result<u64> {
+        let counters = std::fs::read_to_string(format!("/proc/{pid}/io")).context("reading I/O counters")?;
+        Ok(counters
+            .lines()
+            .find_map(|line| line.strip_prefix("write_bytes: "))
+            .context("no write_bytes")?
+            .parse()?)
+    };
+    pids.iter().map(read).sum()
 }
 
 /// Returns the total resident memory of these processes, in bytes.
