@@ -8,6 +8,7 @@ use annulus_replication::replica::storage_key;
 use annulus_replication::storage::{Change, DiskSpace, Engine, Keyspace, ScanRange};
 use bytes::Bytes;
 use dynamo::object::Object;
+use dynamo::ring::Quorums;
 use std::time::Duration;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -119,4 +120,16 @@ async fn refused_hint_reaches_a_quorum_even_if_its_target_gets_space() {
         ring.start_node(third);
         assert_eq!(copies_and_hints(&ring).await, [2, 0]);
     }
+}
+
+/// The operator replaces that replica only after the hints for the others have been delivered.
+#[tokio::test(start_paused = true)]
+async fn hint_from_before_a_restart_does_not_wait_for_a_failed_replica_that_every_quorum_needs() {
+    let mut ring = VirtualRing::with_quorums(4, 16, Quorums { n: 3, r: 1, w: 3, sloppy: true });
+    let ([target, other, _failed], holder) = (ring.replicas("key"), ring.outsider("key"));
+    let key = [incarnation(target).as_bytes(), &storage_key(ring.view.token(b"key"), b"key")[..]].concat().into();
+    let value = with_value(&Object::default(), 1, ring.now_ms(), b"value").encode();
+    ring.engines[holder].commit(&[Change::Put { space: Keyspace::Hints, key, value }]).unwrap();
+    [target, other, holder].into_iter().for_each(|node| ring.start_node(node));
+    assert_eq!(copies_and_hints(&ring).await, [1, 0]);
 }

@@ -169,7 +169,8 @@ async fn oversized_hint_is_read_and_delivered_over_a_slow_network() {
     ring.network.latency_ms.store(10, Relaxed);
     ring.network.cut.send_replace(Vec::new());
     sleep(30 * SECOND).await;
-    assert_eq!((hint_count(&ring), sibling_counts(&ring)), (0, [usize::from(SIBLINGS), 0, 0]));
+    // A hint from before the start goes to a quorum.
+    assert_eq!((hint_count(&ring), sibling_counts(&ring)), (0, [SIBLINGS, SIBLINGS, 0].map(usize::from)));
     ring.stop().await;
 }
 

@@ -174,7 +174,8 @@ impl HintedHandoff {
     /// Sends the hint's object to all its [`receivers`], or else to a quorum. If that fails, the hint remains for a later pass.
     async fn deliver(&self, installed: &InstalledRing, target: Uuid, hint: &StoredHint) -> Handoff {
         let (hint, mut stored, mut is_complete) = (&without_lost_overwrites(hint), Vec::new(), true);
-        for receiver in receivers(installed, target, hint) {
+        let receivers = receivers(installed, target, hint);
+        for &receiver in &receivers {
             match self.store_at(installed, receiver, hint, /* is_refused */ false).await {
                 Ok(()) => stored.push(receiver),
                 Err(Refusal::DiskFull) => self.refused.lock().extend([target]),
@@ -184,7 +185,10 @@ impl HintedHandoff {
                 }
             }
         }
-        if is_complete && self.refused.lock().contains(&target) {
+        // If quorums need every replica, nodes hand off their data before they lose their volumes. An earlier refusal then does not
+        // matter, and waiting for a failed replica would block its replacement.
+        let may_rebuild = installed.view.ring().quorums.tolerated_failures() > 0;
+        if is_complete && (stored != receivers || (may_rebuild && self.refused.lock().contains(&target))) {
             is_complete = self.deliver_to_quorum(installed, target, hint, &mut stored).await;
         }
         Handoff { is_complete, bytes: ((hint.key.len() + hint.object.len()) * stored.len()) as u64 }
