@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Builds the node that `make release` ships, and runs the benchmarks of docs/performance.md. One that fails does not stop the others.
 #
-#   bench/run.sh [SECTION...]    the sections are listed in README.md; the default is "tables"
+#   bench/run.sh [SECTION...]    the sections are the functions below; the default is "tables"
 set -euo pipefail
 cd "${BASH_SOURCE[0]%/*}/.."
 source tests/cluster/parts/settings.sh

@@ -50,7 +50,7 @@ pub fn written_bytes(pids: &[u32]) -> anyhow::Result<u64> {
         Ok(counters
             .lines()
             .find_map(|line| line.strip_prefix("write_bytes: "))
-            .context("no write_bytes")?
+            .context("the kernel does not count I/O")?
             .parse()?)
     };
     pids.iter().map(read).sum()

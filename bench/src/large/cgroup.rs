@@ -1,6 +1,6 @@
 //! Runs servers in a constrained environment: with a memory limit that includes the page cache, and optionally a slow disk.
 
-use crate::process::peak_resident_bytes;
+use crate::process::{peak_resident_bytes, written_bytes};
 use crate::systems::wait_until_ready;
 use anyhow::{Context, ensure};
 use nix::sys::signal::{Signal, kill};
@@ -85,12 +85,7 @@ impl Cgroup {
 
     /// Returns the bytes that the running processes have written to disk.
     pub fn written_bytes(&self) -> anyhow::Result<u64> {
-        let written_by = |pid| {
-            let io = fs::read_to_string(format!("/proc/{pid}/io"))?;
-            let bytes = io.lines().find_map(|line| line.strip_prefix("write_bytes: "));
-            Ok(bytes.context("the kernel does not count I/O")?.parse::<u64>()?)
-        };
-        self.pids()?.into_iter().map(written_by).sum()
+        written_bytes(&self.pids()?)
     }
 }
 
