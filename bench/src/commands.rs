@@ -6,7 +6,7 @@ use crate::process::cpu_time;
 use crate::report::{median, median_and_range, ratio_and_range};
 use crate::ring::Launcher;
 use crate::rounds::{Rounds, turns};
-use crate::systems::{Process, connect, is_installed, node_binary};
+use crate::systems::{Process, connect, execute_lines, is_installed, node_binary, random_text};
 use anyhow::{Context, ensure};
 use std::any::Any;
 use std::path::{Path, PathBuf};
@@ -142,12 +142,12 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
 }
 
 fn workloads() -> Vec<Workload> {
-    let value = random_value();
+    let value = random_text(VALUE_BYTES);
     // A store may skip a write that changes nothing.
     let changing_value = format!("{:.VALUE_BYTES$}", format!("__rand_int__{value}"));
     let pairs: String = (0..10).map(|at| format!(" m{at}:__rand_int__ v")).collect();
     let script = ["EVAL", RATE_LIMIT_SCRIPT, "1", "limit:__rand_int__"].map(String::from).to_vec();
-    let item = |id| format!(r#"{{"id":{id},"price":9.95,"tags":["a","b"],"name":"{}"}}"#, &random_value()[..50]);
+    let item = |id| format!(r#"{{"id":{id},"price":9.95,"tags":["a","b"],"name":"{}"}}"#, random_text(50));
     let document = format!(r#"{{"items":[{}]}}"#, Vec::from_iter((0..20).map(item)).join(","));
     let on_documents = |name, command: &str| Workload {
         setup: (0..DOCUMENTS).map(|number| format!("JSON.SET document:{number:012} $ {document}")).collect(),
@@ -195,11 +195,6 @@ fn workloads() -> Vec<Workload> {
     ]
 }
 
-/// Returns random characters, which do not compress well.
-fn random_value() -> String {
-    (0..VALUE_BYTES).map(|_| rand::random_range('a'..='z')).collect()
-}
-
 impl Workload {
     fn new(name: &'static str, pipeline: u32, command: &str) -> Self {
         Self {
@@ -214,15 +209,7 @@ impl Workload {
     }
 
     fn set_up(&self, system: &System) -> anyhow::Result<()> {
-        let mut connection = connect(&address(system.port))?;
-        for lines in self.setup.chunks(100) {
-            let mut pipeline = redis::pipe();
-            for line in lines {
-                pipeline.add_command(redis::Cmd::new()).arg(Vec::from_iter(line.split(' ')));
-            }
-            pipeline.exec(&mut connection)?;
-        }
-        Ok(())
+        execute_lines(&address(system.port), self.setup.iter())
     }
 }
 
@@ -249,7 +236,7 @@ impl Arguments {
     /// Annulus elect their leaders before the measurements start.
     fn fill(&self, system: &System) -> anyhow::Result<()> {
         let mut connection = connect(&address(system.port))?;
-        let (numbers, value): (Vec<u32>, _) = ((0..self.keys).collect(), random_value());
+        let (numbers, value): (Vec<u32>, _) = ((0..self.keys).collect(), random_text(VALUE_BYTES));
         for numbers in numbers.chunks(500) {
             let pairs: Vec<_> = numbers.iter().map(|number| (format!("key:{number:012}"), &value)).collect();
             redis::cmd("MSET").arg(&pairs).exec(&mut connection)?;

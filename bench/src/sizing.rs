@@ -5,7 +5,7 @@ use crate::process::{cpu_time, wait_until_idle, written_bytes};
 use crate::report::median;
 use crate::ring::{Launcher, Ring};
 use crate::rounds::{Rounds, turns};
-use crate::systems::connect;
+use crate::systems::{execute_lines, random_text};
 use anyhow::{Context, ensure};
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -81,7 +81,6 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
 }
 
 fn workloads(count: u32) -> Vec<Workload> {
-    let text = |bytes: usize| String::from_iter((0..bytes).map(|_| rand::random_range('a'..='z')));
     let row = |name, setup: &str, command: &str, count| Workload {
         name,
         setup: setup.into(),
@@ -89,12 +88,13 @@ fn workloads(count: u32) -> Vec<Workload> {
         count,
     };
     let (small, medium) =
-        (format!("SET small:{NUMBER} {}", text(200)), format!("SET medium:{NUMBER} {}", text(2000)));
+        (format!("SET small:{NUMBER} {}", random_text(200)), format!("SET medium:{NUMBER} {}", random_text(2000)));
     let (get_small, get_medium) = (format!("GET small:{NUMBER}"), format!("GET medium:{NUMBER}"));
-    let (increment, push) = (format!("INCR counter:{NUMBER}"), format!("LPUSH list {}", text(100)));
-    let fields: String = (0..40).map(|field| format!(" field:{field} {}", text(90))).collect();
+    let (increment, push) = (format!("INCR counter:{NUMBER}"), format!("LPUSH list {}", random_text(100)));
+    let fields: String = (0..40).map(|field| format!(" field:{field} {}", random_text(90))).collect();
     let (hash, hash_increment) = (format!("HSET hash:{NUMBER}{fields}"), format!("HINCRBY hash:{NUMBER} count 1"));
-    let (large, expire) = (format!("SET large:{NUMBER} {}", text(20_000)), format!("EXPIRE large:{NUMBER} 3600"));
+    let (large, expire) =
+        (format!("SET large:{NUMBER} {}", random_text(20_000)), format!("EXPIRE large:{NUMBER} 3600"));
     let (members, score) = (format!("ZADD board {NUMBER} {NUMBER}"), format!("ZINCRBY board {NUMBER} {NUMBER}"));
     vec![
         row("GET of 200 bytes", &small, &get_small, count),
@@ -111,16 +111,8 @@ fn workloads(count: u32) -> Vec<Workload> {
 
 impl Workload {
     fn set_up(&self, port: u16) -> anyhow::Result<()> {
-        let mut connection = connect(&format!("127.0.0.1:{port}"))?;
-        for numbers in Vec::from_iter(0..self.count).chunks(100) {
-            let mut pipeline = redis::pipe();
-            for number in numbers {
-                let line = self.setup.replace(NUMBER, &format!("{number:012}"));
-                pipeline.add_command(redis::Cmd::new()).arg(Vec::from_iter(line.split(' ')));
-            }
-            pipeline.exec(&mut connection)?;
-        }
-        Ok(())
+        let lines = (0..self.count).map(|number| self.setup.replace(NUMBER, &format!("{number:012}")));
+        execute_lines(&format!("127.0.0.1:{port}"), lines)
     }
 
     /// Includes the flushes and compactions that follow the requests.

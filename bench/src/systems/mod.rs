@@ -38,6 +38,28 @@ pub fn connect(address: &str) -> anyhow::Result<::redis::Connection> {
     Ok(::redis::Client::open(format!("redis://{address}"))?.get_connection()?)
 }
 
+/// Executes commands in pipelines. Each is a line of words that are separated by spaces.
+///
+/// # Errors
+/// Fails if the server cannot be reached, or a command fails.
+pub fn execute_lines(address: &str, lines: impl Iterator<Item = impl AsRef<str>>) -> anyhow::Result<()> {
+    let (mut connection, mut lines) = (connect(address)?, lines.peekable());
+    while lines.peek().is_some() {
+        let mut pipeline = ::redis::pipe();
+        for line in lines.by_ref().take(100) {
+            pipeline.add_command(::redis::Cmd::new()).arg(Vec::from_iter(line.as_ref().split(' ')));
+        }
+        pipeline.exec(&mut connection)?;
+    }
+    Ok(())
+}
+
+/// Returns random characters, which do not compress well.
+#[must_use]
+pub fn random_text(bytes: usize) -> String {
+    (0..bytes).map(|_| rand::random_range('a'..='z')).collect()
+}
+
 /// A running system.
 pub struct System {
     /// Name in the result tables.
