@@ -127,9 +127,7 @@ async fn refused_hint_reaches_a_quorum_even_if_its_target_gets_space() {
 async fn hint_from_before_a_restart_does_not_wait_for_a_failed_replica_that_every_quorum_needs() {
     let mut ring = VirtualRing::with_quorums(4, 16, Quorums { n: 3, r: 1, w: 3, sloppy: true });
     let ([target, other, _failed], holder) = (ring.replicas("key"), ring.outsider("key"));
-    let key = [incarnation(target).as_bytes(), &storage_key(ring.view.token(b"key"), b"key")[..]].concat().into();
-    let value = with_value(&Object::default(), 1, ring.now_ms(), b"value").encode();
-    ring.engines[holder].commit(&[Change::Put { space: Keyspace::Hints, key, value }]).unwrap();
+    ring.preload_hint("key", holder, target, &with_value(&Object::default(), 1, ring.now_ms(), b"value"));
     [target, other, holder].into_iter().for_each(|node| ring.start_node(node));
     assert_eq!(copies_and_hints(&ring).await, [1, 0]);
 }

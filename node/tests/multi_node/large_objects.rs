@@ -1,13 +1,13 @@
 //! Objects whose siblings together are far larger than one value. No coordinator knows the merged size, so every path between
 //! processes must carry them.
 
-use super::cluster::{incarnation, with_value};
+use super::cluster::with_value;
 use super::virtual_time::{START_MS, VirtualRing, query};
 use annulus_backup::{Location, Options, Progress};
 use annulus_proto::v1::{PutRequest, Quorum};
 use annulus_redis::store::{CommandStore, Consistency};
 use annulus_replication::replica::storage_key;
-use annulus_replication::storage::{Change, Engine, Keyspace};
+use annulus_replication::storage::{Engine, Keyspace};
 use bytes::Bytes;
 use dynamo::object::Object;
 use futures::future::join_all;
@@ -49,12 +49,6 @@ fn hint_count(ring: &VirtualRing) -> usize {
 fn fallbacks(ring: &VirtualRing) -> Vec<usize> {
     let partition = ring.view.partition(ring.view.token(KEY.as_bytes()));
     ring.view.fallbacks(partition).map(|member| member.0.into()).collect()
-}
-
-fn preload_hint(ring: &VirtualRing, fallback: usize, target: usize, object: &Object) {
-    let key = storage_key(ring.view.token(KEY.as_bytes()), KEY.as_bytes());
-    let key = [incarnation(target).as_bytes(), &key[..]].concat().into();
-    ring.engines[fallback].commit(&[Change::Put { space: Keyspace::Hints, key, value: object.encode() }]).unwrap();
 }
 
 /// Cuts each replica off from all other nodes.
@@ -122,8 +116,8 @@ async fn fallbacks_return_the_hints_that_they_store_for_any_replica() {
     // A write pairs replicas with fallbacks in the order in which it notices their failures.
     for (fallback, other) in [(0, 1), (1, 0)] {
         let old = with_value(&Object::default(), 1, START_MS - 2, b"old");
-        preload_hint(&ring, fallbacks[fallback], replicas[fallback], &old);
-        preload_hint(&ring, fallbacks[fallback], replicas[other], &with_value(&old, 2, START_MS - 1, b"new"));
+        ring.preload_hint(KEY, fallbacks[fallback], replicas[fallback], &old);
+        ring.preload_hint(KEY, fallbacks[fallback], replicas[other], &with_value(&old, 2, START_MS - 1, b"new"));
     }
     cut_off_replicas(&ring);
     ring.start().await;
@@ -159,7 +153,7 @@ async fn key_with_six_large_puts_is_watched_backed_up_and_merged() {
 async fn oversized_hint_is_read_and_delivered_over_a_slow_network() {
     let mut ring = VirtualRing::with_size(6, 16);
     let (replicas, fallbacks) = (ring.replicas(KEY), fallbacks(&ring));
-    preload_hint(&ring, fallbacks[0], replicas[0], &oversized_object());
+    ring.preload_hint(KEY, fallbacks[0], replicas[0], &oversized_object());
     cut_off_replicas(&ring);
     ring.start().await;
     // The hint takes two seconds, which is longer than the timeouts for replicas and for silent streams.

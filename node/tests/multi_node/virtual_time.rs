@@ -174,6 +174,15 @@ impl VirtualRing {
         (0..self.engines.len()).find(|node| !self.replicas(key).contains(node)).unwrap()
     }
 
+    /// Stores a hint for `target` on `holder`, before the nodes start.
+    pub fn preload_hint(&self, key: &str, holder: usize, target: usize, object: &Object) {
+        let key = storage_key(self.view.token(key.as_bytes()), key.as_bytes());
+        let key = [incarnation(target).as_bytes(), &key[..]].concat().into();
+        self.engines[holder]
+            .commit(&[Change::Put { space: Keyspace::Hints, key, value: object.encode() }])
+            .unwrap();
+    }
+
     /// Stores an object on one node, before the nodes start.
     pub fn preload_on(&self, node: usize, key: &str, object: &Object) {
         let key = storage_key(self.view.token(key.as_bytes()), key.as_bytes());
