@@ -218,9 +218,13 @@ pub(super) fn unmet_precondition(
         return Some(format!("{} has copied its partitions", copying.name));
     }
     // Hints for the replaced member do not matter: they will be delivered to the new replicas of its partitions.
-    let is_awaited =
-        |target: &[u8]| target != replaced.incarnation.as_bytes() && !observed.are_hints_refused(ring, target);
-    let has_pending_hints = |pod: &&Pod| pod.has_hints_for(is_awaited);
+    let has_pending_hints = |pod: &&Pod| {
+        // An earlier version would deliver a refused hint only to its target, which might then have the only copy.
+        let may_wait = pod.serving().is_some_and(|node| node.status.keeps_refused_hints_for_quorum);
+        pod.has_hints_for(|target| {
+            target != replaced.incarnation.as_bytes() && !(may_wait && observed.are_hints_refused(ring, target))
+        })
+    };
     let holder = observed.pods.iter().find(has_pending_hints).filter(|_| observed.must_deliver_hints(ring));
     holder.map(|pod| format!("{} has delivered its hints", pod.name))
 }
