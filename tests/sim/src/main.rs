@@ -60,6 +60,15 @@ enum Command {
         #[arg(long, default_value_t = 2)]
         jobs: usize,
     },
+    /// Print the hash of all events for some seeds, and for each scripted scenario. A change that only moves code keeps them.
+    Digests {
+        /// Number of seeds.
+        #[arg(long, default_value_t = 48)]
+        seeds: u64,
+        /// Number of parallel runs.
+        #[arg(long, default_value_t = 2)]
+        jobs: usize,
+    },
     /// Run seeds for a given time.
     Soak {
         /// Duration in minutes.
@@ -82,6 +91,7 @@ fn main() {
         Command::Run { seeds, scripted, first, jobs } => {
             runner::run_seeds(first, Some(seeds), no_time_limit, scripted, jobs)
         }
+        Command::Digests { seeds, jobs } => runner::print_digests(seeds, jobs),
         Command::Soak { minutes, first, jobs } => {
             runner::run_seeds(first, no_seed_limit, Some(minutes * 60), None, jobs)
         }

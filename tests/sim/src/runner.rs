@@ -67,6 +67,30 @@ pub fn run_seeds(
     Ok(())
 }
 
+/// Prints the trace and the number of findings of the first `seeds` seeds, and of seed 1 of each scripted scenario, in that order.
+pub fn print_digests(seeds: u64, jobs: usize) -> anyhow::Result<()> {
+    let scripted = ScriptedScenario::value_variants().iter().map(|&scripted| (1, Some(scripted)));
+    let runs: Vec<_> = (1..=seeds).map(|seed| (seed, None)).chain(scripted).collect();
+    let (next_run, outputs) = (AtomicUsize::new(0), Mutex::new(BTreeMap::new()));
+    std::thread::scope(|scope| {
+        for _ in 0..jobs.max(1) {
+            scope.spawn(|| {
+                let indexes = std::iter::repeat_with(|| next_run.fetch_add(1, Ordering::Relaxed));
+                for index in indexes.take_while(|&index| index < runs.len()) {
+                    let output = run_one(runs[index].0, runs[index].1, NO_BUG);
+                    lock(&outputs).insert(index, output);
+                }
+            });
+        }
+    });
+    for ((seed, scripted), output) in runs.iter().zip(std::mem::take(&mut *lock(&outputs)).into_values()) {
+        let RunOutput { stats, findings } = output?;
+        let name = scripted.map_or_else(|| seed.to_string(), |scripted| format!("{scripted:?}"));
+        println!("{name} trace={} findings={}", stats["trace"], findings.len());
+    }
+    Ok(())
+}
+
 /// Tests the checkers with *planted* bugs: deliberate bugs that can be enabled one at a time. For each bug whose name contains
 /// `name_filter`, runs seeds until a checker detects the bug. Fails if a bug is not detected within `seeds_max` runs.
 pub fn find_planted_bugs(seeds_max: usize, name_filter: &str, jobs: usize) -> anyhow::Result<()> {
@@ -186,8 +210,8 @@ impl Totals {
     }
 }
 
-fn lock(totals: &Mutex<Totals>) -> MutexGuard<'_, Totals> {
-    totals.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Returns the seconds since boot. The standard library's clocks are simulated in this binary, so they cannot measure real time.

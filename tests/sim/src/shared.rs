@@ -102,7 +102,7 @@ pub struct Shared {
     /// The parameters that the seed has determined.
     pub scenario: Scenario,
     /// The log of the run.
-    pub trace: Trace,
+    pub trace: Arc<Trace>,
     /// UID of the cluster.
     pub cluster: Uuid,
     /// All sockets and links.
@@ -185,7 +185,7 @@ impl Shared {
         let processes = Processes { count: replicas, ..Processes::default() };
         Arc::new(Self {
             cluster: Uuid::from_u128(rng.random()),
-            trace: Trace::new(verbose),
+            trace: Arc::new(Trace::new(verbose)),
             network: Mutex::new(Network::new(rng_stream(scenario.seed, NETWORK_RNG_STREAM), scenario.latency_max)),
             connected_at: Mutex::default(),
             pods: Mutex::new(pods),
@@ -239,11 +239,17 @@ impl Shared {
             _ => Builder::from_random_bytes(self.random().to_be_bytes()).into_uuid(),
         };
         self.incarnations.lock().insert(node, incarnation);
-        let (oracle, new_intent) = (self.oracle.clone(), self.new_intent.clone());
+        let (oracle, new_intent, trace) = (self.oracle.clone(), self.new_intent.clone(), self.trace.clone());
         // Whether the scenario aims its faults at slots that have just stored an intent.
         let targets_intents = self.scenario.targets_intents;
         let disk_id = incarnation.as_u64_pair().1;
         let on_commit = move |changes: &[Change]| {
+            for change in changes {
+                trace.record_event(b'k', disk_id, change.key());
+                if let Change::Put { value, .. } = change {
+                    trace.record_event(b'v', change.space() as u64, value);
+                }
+            }
             notify_oracle(&oracle, disk_id, changes);
             if targets_intents && let Some(intent) = changes.iter().find_map(intent_in) {
                 *new_intent.lock() = Some(intent);

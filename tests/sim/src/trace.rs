@@ -10,8 +10,8 @@ use std::hash::Hasher;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The trace of a run. It covers every byte sent over the network, every fault and every reply to a client, with their times and
-/// in order.
+/// The trace of a run. It covers every byte sent over the network, every commit, every fault and every reply to a client, with their
+/// times and in order.
 pub struct Trace {
     state: Mutex<State>,
     verbose: bool,
