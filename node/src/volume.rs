@@ -183,7 +183,7 @@ fn is_empty(engine: &dyn Engine) -> Result<bool, EngineError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use annulus_replication::storage::Change;
+    use annulus_replication::storage::Mutation;
     use bytes::Bytes;
     use dynamo::moves::{DesiredMember, DesiredRing, create_ring};
     use dynamo::ring::{Quorums, to_json};
@@ -224,7 +224,7 @@ mod tests {
         let (directory, engine) = open_usable(path, cluster);
         ring_state::write_ring(&engine, &ring(cluster, directory.incarnation(), STORED_HASH_KEY)).unwrap();
         engine
-            .commit(&[Change::Put { space: Keyspace::Data, key: KEY, value: Bytes::from_static(b"v") }])
+            .commit(&[Mutation::Put { space: Keyspace::Data, key: KEY, value: Bytes::from_static(b"v") }])
             .unwrap();
         directory.incarnation()
     }

@@ -8,7 +8,7 @@ use annulus_node::config::Limits;
 use annulus_node::node::overlays;
 use annulus_replication::replica::{Hints, Objects, Overlay, Replica, ReplicaParts, StoredHint, storage_key};
 use annulus_replication::ring_state::RingState;
-use annulus_replication::storage::{ActorIds, Change, Committer, Engine, Keyspace, MemoryEngine, Reader};
+use annulus_replication::storage::{ActorIds, Committer, Engine, Keyspace, MemoryEngine, Mutation, Reader};
 use bytes::Bytes;
 use dynamo::anti_entropy::LEAVES;
 use dynamo::hlc::Hlc;
@@ -117,7 +117,7 @@ pub fn open_replica(engine: &Arc<MemoryEngine>) -> (Replica, Committer) {
 #[tokio::test]
 async fn counts_are_restored_unless_an_earlier_release_has_run() {
     let engine = Arc::new(MemoryEngine::new());
-    let put = |number: u64| Change::Put {
+    let put = |number: u64| Mutation::Put {
         space: Keyspace::Data,
         key: storage_key(Token(number << 40), b"key"),
         value: object(number),
@@ -144,7 +144,7 @@ async fn counts_are_restored_unless_an_earlier_release_has_run() {
     // deletes the key `sums` at startup, and the saved counts are invalid without that key.
     drop((second, committer));
     engine
-        .commit(&[Change::Remove { space: Keyspace::Meta, key: Bytes::from_static(b"sums") }, put(1000)])
+        .commit(&[Mutation::Remove { space: Keyspace::Meta, key: Bytes::from_static(b"sums") }, put(1000)])
         .unwrap();
     let (third, committer) = open_replica(&engine);
     assert!(third.counters().total().items == 101 && scans() > scans_after_count, "the objects are recounted");

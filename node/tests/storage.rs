@@ -6,7 +6,7 @@
 
 use annulus_node::config::Limits;
 use annulus_replication::storage::{
-    ActorIds, Change, Committer, DataDirectory, DirectoryError, Engine, FjallEngine, FjallOptions, Keyspace,
+    ActorIds, Committer, DataDirectory, DirectoryError, Engine, FjallEngine, FjallOptions, Keyspace, Mutation,
     ScanRange, StorageError,
 };
 use bytes::Bytes;
@@ -29,7 +29,7 @@ fn options() -> FjallOptions {
 }
 
 /// A no-op `on_committed` callback for a `Committer`, which commits queued writes in batches.
-fn ignore_commits(_: &[Change], _: &Result<(), StorageError>) {}
+fn ignore_commits(_: &[Mutation], _: &Result<(), StorageError>) {}
 
 fn key(writer: u64, number: u64) -> Bytes {
     let token = (number % KEYS_PER_WRITER).wrapping_mul(0x9e37_79b9_7f4a_7c15);
@@ -44,11 +44,11 @@ fn value(number: u64) -> Option<Bytes> {
 }
 
 /// Returns a writer's changes for a sequence number: two changes that must be committed atomically.
-fn changes(writer: u64, number: u64) -> [Change; 2] {
+fn changes(writer: u64, number: u64) -> [Mutation; 2] {
     let key = key(writer, number);
     [Keyspace::Data, Keyspace::Hints].map(|space| match value(number) {
-        Some(value) => Change::Put { space, key: key.clone(), value },
-        None => Change::Remove { space, key: key.clone() },
+        Some(value) => Mutation::Put { space, key: key.clone(), value },
+        None => Mutation::Remove { space, key: key.clone() },
     })
 }
 
@@ -73,7 +73,7 @@ fn writer_process() {
             tokio::spawn(async move {
                 for number in first.. {
                     let changes = changes(writer, number);
-                    let bytes = changes.iter().map(Change::len_bytes).sum();
+                    let bytes = changes.iter().map(Mutation::len_bytes).sum();
                     let reservation = committer.reserve(bytes).await.unwrap();
                     committer.submit(changes, reservation).await.unwrap();
                     println!("ack {writer} {number}");
@@ -173,7 +173,7 @@ fn verify(directory: &Path, acked: &[u64]) {
     }
     // After a kill, the engine must still accept writes.
     let started = Instant::now();
-    let probe = Change::Put { space: Keyspace::Meta, key: Bytes::from_static(b"probe"), value: Bytes::new() };
+    let probe = Mutation::Put { space: Keyspace::Meta, key: Bytes::from_static(b"probe"), value: Bytes::new() };
     engine.commit(&[probe]).unwrap();
     assert!(started.elapsed() < Duration::from_secs(20), "a commit was stuck after a kill");
 }
@@ -236,7 +236,8 @@ fn scans_return_a_range_in_order_page_by_page() {
     let names = ["", "a", "b\u{ff}", "\u{10ffff}"];
     for token in tokens {
         let value = Bytes::from(vec![token as u8; 5000]);
-        let put = |name: &&str| Change::Put { space: Keyspace::Data, key: key(token, name), value: value.clone() };
+        let put =
+            |name: &&str| Mutation::Put { space: Keyspace::Data, key: key(token, name), value: value.clone() };
         engine.commit(&names.iter().map(put).collect::<Vec<_>>()).unwrap();
     }
     let scan_all = |first, last, items_max, bytes_max| {
@@ -274,7 +275,7 @@ fn empty_or_oversized_key_is_an_error() {
     let engine = FjallEngine::open(directory.path(), &options()).unwrap();
     for (bytes, is_accepted) in [(0, false), (1, true), (65_535, true), (65_536, false)] {
         let key = Bytes::from(vec![1; bytes]);
-        let put = Change::Put { space: Keyspace::Data, key: key.clone(), value: Bytes::from_static(b"v") };
+        let put = Mutation::Put { space: Keyspace::Data, key: key.clone(), value: Bytes::from_static(b"v") };
         assert_eq!(engine.commit(&[put]).is_ok(), is_accepted, "{bytes} bytes");
         if is_accepted {
             assert_eq!(engine.get(Keyspace::Data, &key).unwrap().unwrap(), "v");
@@ -322,7 +323,7 @@ fn noise(number: u64) -> Bytes {
 async fn write_noise(committer: &Committer, number: u64) -> Result<(), StorageError> {
     let key = Bytes::copy_from_slice(&number.to_be_bytes());
     let reservation = committer.reserve(10_000).await?;
-    committer.submit([Change::Put { space: Keyspace::Data, key, value: noise(number) }], reservation).await
+    committer.submit([Mutation::Put { space: Keyspace::Data, key, value: noise(number) }], reservation).await
 }
 
 #[tokio::test(flavor = "multi_thread")]

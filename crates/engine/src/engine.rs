@@ -51,7 +51,7 @@ impl Keyspace {
 
 /// A write or removal of one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Change {
+pub enum Mutation {
     /// Stores a value, replacing any existing value.
     Put {
         /// Keyspace.
@@ -70,7 +70,7 @@ pub enum Change {
     },
 }
 
-impl Change {
+impl Mutation {
     /// Returns the keyspace that the change applies to.
     #[must_use]
     pub fn space(&self) -> Keyspace {
@@ -275,7 +275,7 @@ pub trait Engine: Send + Sync + 'static {
     /// # Errors
     /// After [`EngineError::KeyLength`], nothing was written. After [`EngineError::Commit`] or [`EngineError::Broken`], either
     /// all changes were written or none.
-    fn commit(&self, changes: &[Change]) -> Result<(), EngineError>;
+    fn commit(&self, changes: &[Mutation]) -> Result<(), EngineError>;
 
     /// Returns the items of a range in key order. Stops after `items_max` items, or once their keys and values reach `bytes_max`
     /// bytes, but returns at least one item unless the range is empty. Sees every commit that returned before the call, and never
@@ -406,7 +406,7 @@ impl RangeSnapshot for BTreeMap<Bytes, Bytes> {
 ///
 /// # Errors
 /// [`EngineError::KeyLength`].
-pub fn check_keys(changes: &[Change]) -> Result<(), EngineError> {
+pub fn check_keys(changes: &[Mutation]) -> Result<(), EngineError> {
     let invalid =
         changes.iter().map(|change| change.key().len()).find(|bytes| !(1..=KEY_BYTES_MAX).contains(bytes));
     invalid.map_or(Ok(()), |bytes| Err(EngineError::KeyLength { bytes }))

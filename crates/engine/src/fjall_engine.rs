@@ -8,7 +8,7 @@ use crate::accounting::Accounting;
 use crate::compaction::{self, Compactions};
 use crate::corruption::{self, OpenError};
 use crate::engine::{
-    Change, DiskSpace, DiskUsage, Engine, EngineError, Keyspace, LiveData, LiveDataReport, Page, RangeSnapshot,
+    DiskSpace, DiskUsage, Engine, EngineError, Keyspace, LiveData, LiveDataReport, Mutation, Page, RangeSnapshot,
     ScanRange, Visitor, check_keys,
 };
 use crate::headroom::{HEADROOM_BYTES, TableFiles, free_bytes, update_ballast_file};
@@ -218,7 +218,7 @@ impl Engine for FjallEngine {
         Ok(self.store.get(space, key)?.map(to_bytes))
     }
 
-    fn commit(&self, changes: &[Change]) -> Result<(), EngineError> {
+    fn commit(&self, changes: &[Mutation]) -> Result<(), EngineError> {
         check_keys(changes)?;
         self.store.commit(changes)
     }
@@ -319,7 +319,7 @@ mod tests {
         let partial = temp_dir.path().join("data.new");
         fs::create_dir(&partial).unwrap();
         fs::write(partial.join("0.jnl"), [0; 4096]).unwrap();
-        let put = Change::Put { space: Keyspace::Meta, key: Bytes::from_static(b"k"), value: Bytes::new() };
+        let put = Mutation::Put { space: Keyspace::Meta, key: Bytes::from_static(b"k"), value: Bytes::new() };
         FjallEngine::open(&directory, &FjallOptions::default()).unwrap().commit(&[put]).unwrap();
         assert!(!partial.exists());
         let engine = FjallEngine::open(&directory, &FjallOptions::default()).unwrap();
@@ -332,7 +332,7 @@ mod tests {
         let engine = FjallEngine::open(temp_dir.path(), &FjallOptions::default()).unwrap();
         let keys = [(Keyspace::Slots, [0x3f, 0xff]), (Keyspace::Index, [crate::INDEX_PREFIX, 0])];
         let put =
-            |(space, key): (_, [u8; 2])| Change::Put { space, key: key.to_vec().into(), value: Bytes::new() };
+            |(space, key): (_, [u8; 2])| Mutation::Put { space, key: key.to_vec().into(), value: Bytes::new() };
         engine.commit(&keys.map(put)).unwrap();
         for (space, key) in keys {
             let page = engine.scan(space, &ScanRange::everything(), usize::MAX, usize::MAX).unwrap();
@@ -346,7 +346,7 @@ mod tests {
         let engine = FjallEngine::open(temp_dir.path(), &FjallOptions::default()).unwrap();
         for bytes in [0, 1, COPY_BYTES_MAX - 1, COPY_BYTES_MAX, 1 << 20] {
             let value = Bytes::from(vec![7; bytes]);
-            let put = Change::Put { space: Keyspace::Data, key: Bytes::from_static(b"k"), value: value.clone() };
+            let put = Mutation::Put { space: Keyspace::Data, key: Bytes::from_static(b"k"), value: value.clone() };
             engine.commit(&[put]).unwrap();
             assert!(engine.get(Keyspace::Data, b"k").unwrap() == Some(value));
         }

@@ -39,8 +39,8 @@ mod tree;
 
 pub use corruption::now_ms;
 pub use engine::{
-    Change, DiskSpace, DiskUsage, Engine, EngineError, INDEX_PREFIX, KEY_BYTES_MAX, Keyspace, LiveData,
-    LiveDataReport, Page, RangeSnapshot, ScanRange, check_keys,
+    DiskSpace, DiskUsage, Engine, EngineError, INDEX_PREFIX, KEY_BYTES_MAX, Keyspace, LiveData, LiveDataReport,
+    Mutation, Page, RangeSnapshot, ScanRange, check_keys,
 };
 pub use fjall_engine::{BeforeSplit, FjallEngine, FjallOptions};
 pub use memory_engine::{MemoryEngine, MemoryKeyspaces, ScanStats};

@@ -1,7 +1,7 @@
 //! An in-memory storage engine for tests and simulation. A test can restart a node with the same engine, so that the data survives as
 //! it would on a disk.
 
-use super::engine::{Change, DiskSpace, Engine, EngineError, Keyspace, Page, ScanRange, check_keys};
+use super::engine::{DiskSpace, Engine, EngineError, Keyspace, Mutation, Page, ScanRange, check_keys};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -21,13 +21,13 @@ impl MemoryKeyspaces {
     }
 
     /// Applies changes in order.
-    pub fn apply(&mut self, changes: &[Change]) {
+    pub fn apply(&mut self, changes: &[Mutation]) {
         for change in changes {
             match change {
-                Change::Put { space, key, value } => {
+                Mutation::Put { space, key, value } => {
                     self.0[*space as usize].insert(key.clone(), value.clone());
                 }
-                Change::Remove { space, key } => {
+                Mutation::Remove { space, key } => {
                     self.0[*space as usize].remove(key);
                 }
             }
@@ -168,7 +168,7 @@ impl Engine for MemoryEngine {
         Ok(value)
     }
 
-    fn commit(&self, changes: &[Change]) -> Result<(), EngineError> {
+    fn commit(&self, changes: &[Mutation]) -> Result<(), EngineError> {
         // Reject the keys that the real engine cannot store.
         check_keys(changes)?;
         let mut state = self.0.lock();

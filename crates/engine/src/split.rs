@@ -8,7 +8,7 @@
 
 use crate::accounting::Measurement;
 use crate::compaction::{Compactions, wait_for_recovery};
-use crate::engine::{Change, EngineError, Keyspace, LiveData, ScanRange};
+use crate::engine::{EngineError, Keyspace, LiveData, Mutation, ScanRange};
 use crate::headroom::{HEADROOM_BYTES, free_bytes};
 use crate::inspection;
 use crate::layout::{BOUNDARY_KEY, SHARDS, SplitBoundary};
@@ -125,7 +125,7 @@ fn move_next_page(store: &Store) -> Result<(), EngineError> {
     let (mut changes, boundary) = page?;
     // Keep only the changes to keys below the new boundary. For all other keys, `shard_of` returns `None`.
     changes.extend(concurrent_changes.into_iter().filter(|change| boundary.shard_of(change.key()).is_some()));
-    changes.push(Change::Put {
+    changes.push(Mutation::Put {
         space: Keyspace::Meta,
         key: Bytes::from_static(BOUNDARY_KEY),
         value: boundary.encode(),
@@ -134,7 +134,7 @@ fn move_next_page(store: &Store) -> Result<(), EngineError> {
 }
 
 /// Reads the page of entries that starts at the boundary. Returns them as changes, together with the new boundary.
-fn read_page(store: &Store) -> Result<(Vec<Change>, SplitBoundary), EngineError> {
+fn read_page(store: &Store) -> Result<(Vec<Mutation>, SplitBoundary), EngineError> {
     let view = store.view();
     let (mut changes, mut bytes, mut next) = (Vec::new(), 0, SplitBoundary::End);
     if let SplitBoundary::At(first) = &view.boundary {
@@ -145,7 +145,7 @@ fn read_page(store: &Store) -> Result<(Vec<Change>, SplitBoundary), EngineError>
                 return ControlFlow::Break(());
             }
             bytes += key.len() + value.len();
-            changes.push(Change::Put {
+            changes.push(Mutation::Put {
                 space: Keyspace::Data,
                 key: Bytes::from_owner(key),
                 value: Bytes::from_owner(value),

@@ -4,10 +4,10 @@
 //! [`Keyspace`] has one tree. The tree of [`Keyspace::Data`] is the *unsharded tree*. At data level 5, a background task, the
 //! *split*, moves its entries in key order to 16 other trees, the *shards*. Keys below the [`SplitBoundary`] have been moved.
 //!
-//! A *commit* atomically applies a list of [`Change`]s, each of which puts or removes one key.
+//! A *commit* atomically applies a list of [`Mutation`]s, each of which puts or removes one key.
 
 use crate::corruption::{self, is_corruption};
-use crate::engine::{Change, EngineError, Keyspace, ScanRange};
+use crate::engine::{EngineError, Keyspace, Mutation, ScanRange};
 use crate::last_sync::LastSync;
 use crate::layout::SplitBoundary;
 use crate::lifecycle::Lifecycle;
@@ -63,7 +63,7 @@ pub(super) struct Store {
 #[derive(Default)]
 pub(super) struct Writer {
     /// The changes committed to the unsharded tree while the split is reading the next entries to move. `None` at other times.
-    pub(super) concurrent_changes: Option<Vec<Change>>,
+    pub(super) concurrent_changes: Option<Vec<Mutation>>,
 }
 
 /// A consistent view of the store as of one commit.
@@ -198,12 +198,12 @@ impl Store {
     }
 
     /// Commits changes durably. Stalls while the memtables are over their limits.
-    pub(super) fn commit(&self, changes: &[Change]) -> Result<(), EngineError> {
+    pub(super) fn commit(&self, changes: &[Mutation]) -> Result<(), EngineError> {
         let mut writer = self.lock_for_commit()?;
         let boundary = self.view.read().boundary.clone();
         if let Some(concurrent_changes) = &mut writer.concurrent_changes {
             let is_unmoved =
-                |change: &&Change| change.space() == Keyspace::Data && boundary.shard_of(change.key()).is_none();
+                |change: &&Mutation| change.space() == Keyspace::Data && boundary.shard_of(change.key()).is_none();
             concurrent_changes.extend(changes.iter().filter(is_unmoved).cloned());
         }
         self.write(&writer, changes, boundary)
@@ -226,7 +226,7 @@ impl Store {
     pub(super) fn write(
         &self,
         writer: &Writer,
-        changes: &[Change],
+        changes: &[Mutation],
         boundary: SplitBoundary,
     ) -> Result<(), EngineError> {
         let mut batch = OwnedWriteBatch::with_capacity(self.database.clone(), changes.len());
@@ -235,8 +235,8 @@ impl Store {
             let tree = self.tree_for_key(change.space(), change.key(), &boundary);
             // Pass slices, which the batch copies. Otherwise a small value would retain the large buffer that it was received in.
             match change {
-                Change::Put { key, value, .. } => batch.insert(&tree.keyspace, key.as_ref(), value.as_ref()),
-                Change::Remove { key, .. } => batch.remove(&tree.keyspace, key.as_ref()),
+                Mutation::Put { key, value, .. } => batch.insert(&tree.keyspace, key.as_ref(), value.as_ref()),
+                Mutation::Remove { key, .. } => batch.remove(&tree.keyspace, key.as_ref()),
             }
             if !written.iter().any(|known| std::ptr::eq(*known, tree)) {
                 written.push(tree);
@@ -246,7 +246,7 @@ impl Store {
             self.lifecycle.set_broken();
             EngineError::Broken(error.to_string())
         })?;
-        self.committed_bytes.fetch_add(changes.iter().map(Change::len_bytes).sum::<usize>() as u64, Relaxed);
+        self.committed_bytes.fetch_add(changes.iter().map(Mutation::len_bytes).sum::<usize>() as u64, Relaxed);
         if self.needs_flush() {
             self.lifecycle.wake_maintenance();
         }

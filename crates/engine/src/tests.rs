@@ -8,7 +8,7 @@
 use crate::inspection::list_journals;
 use crate::layout::{SHARDS, SplitBoundary};
 use crate::{
-    Change, Engine, EngineError, FjallEngine, FjallOptions, INDEX_PREFIX, Keyspace, LiveData, LiveDataReport,
+    Engine, EngineError, FjallEngine, FjallOptions, INDEX_PREFIX, Keyspace, LiveData, LiveDataReport, Mutation,
     ScanRange,
 };
 use bytes::Bytes;
@@ -84,14 +84,14 @@ impl Model {
         let change = |number| match value(number) {
             Some(value) => {
                 self.data.insert(key(number), value.clone());
-                Change::Put { space: Keyspace::Data, key: key(number), value }
+                Mutation::Put { space: Keyspace::Data, key: key(number), value }
             }
             None => {
                 self.data.remove(&key(number));
-                Change::Remove { space: Keyspace::Data, key: key(number) }
+                Mutation::Remove { space: Keyspace::Data, key: key(number) }
             }
         };
-        let changes: Vec<Change> = numbers.into_iter().map(change).collect();
+        let changes: Vec<Mutation> = numbers.into_iter().map(change).collect();
         changes.chunks(256).for_each(|changes| self.engine.commit(changes).unwrap());
     }
 
@@ -194,9 +194,9 @@ fn space_of_removed_index_entries_is_reclaimed() {
     let temp_dir = tempfile::tempdir().unwrap();
     let (model, space) = (Model::new(temp_dir.path(), UNSHARDED), Keyspace::Index);
     let keys = (0..15_000).map(|number| Bytes::from([&[INDEX_PREFIX], &*random_bytes(number, 48)].concat()));
-    let record = Change::Put { space: Keyspace::Slots, key: vec![0, 1].into(), value: random_bytes(0, 300_000) };
-    let puts = keys.clone().map(|key| Change::Put { space, key, value: Bytes::new() }).chain([record]).collect();
-    let removals: Vec<Change> = keys.map(|key| Change::Remove { space, key }).collect();
+    let record = Mutation::Put { space: Keyspace::Slots, key: vec![0, 1].into(), value: random_bytes(0, 300_000) };
+    let puts = keys.clone().map(|key| Mutation::Put { space, key, value: Bytes::new() }).chain([record]).collect();
+    let removals: Vec<Mutation> = keys.map(|key| Mutation::Remove { space, key }).collect();
     let (store, tree) = (model.engine.store(), model.engine.store().tree(space));
     for changes in [puts, removals] {
         model.engine.commit(&changes).unwrap();
@@ -212,11 +212,11 @@ fn space_of_delivered_hints_is_reclaimed() {
     let temp_dir = tempfile::tempdir().unwrap();
     let model = Model::new(temp_dir.path(), UNSHARDED);
     for number in 0..100 {
-        let put = Change::Put { space: Keyspace::Hints, key: key(number), value: random_bytes(number, 100_000) };
+        let put = Mutation::Put { space: Keyspace::Hints, key: key(number), value: random_bytes(number, 100_000) };
         model.engine.commit(&[put]).unwrap();
     }
     let removals: Vec<_> =
-        (0..100).map(|number| Change::Remove { space: Keyspace::Hints, key: key(number) }).collect();
+        (0..100).map(|number| Mutation::Remove { space: Keyspace::Hints, key: key(number) }).collect();
     model.engine.commit(&removals).unwrap();
     model.wait_until("the hints are freed", |model| model.table_bytes() < 1 << 20);
 }
@@ -369,7 +369,7 @@ fn scans_never_see_part_of_a_commit_while_shards_are_flushed() {
     std::thread::scope(|threads| {
         threads.spawn(|| {
             for pass in 0..300_u64 {
-                let put = |number| Change::Put { space: Keyspace::Data, key: key(number), value: key(pass) };
+                let put = |number| Mutation::Put { space: Keyspace::Data, key: key(number), value: key(pass) };
                 engine.commit(&(0..64).map(put).collect::<Vec<_>>()).unwrap();
             }
             is_done.store(true, Relaxed);
@@ -396,8 +396,8 @@ fn journals_are_deleted_even_if_the_last_writes_to_a_tree_were_deletions() {
         model.write(0..2000, |number| Some(random_bytes(number, 4000)));
         model.write(0..2000, |_| None);
         model.wait_until("the trees are compacted", |model| model.table_bytes() < 1 << 20);
-        let hint = |number| Change::Put { space: Keyspace::Hints, key: key(number), value: key(number) };
-        model.engine.commit(&[hint(1), Change::Remove { space: Keyspace::Hints, key: key(1) }]).unwrap();
+        let hint = |number| Mutation::Put { space: Keyspace::Hints, key: key(number), value: key(number) };
+        model.engine.commit(&[hint(1), Mutation::Remove { space: Keyspace::Hints, key: key(1) }]).unwrap();
         drop(model.engine);
         let options = FjallOptions { journal_bytes_max: 0, ..FjallOptions::default() };
         model.engine = FjallEngine::open(&model.directory, &options).unwrap();
@@ -422,7 +422,7 @@ fn overwritten_transaction_records_do_not_reach_a_table() {
     let records = engine.store().tree(Keyspace::Slots);
     let put = |number| {
         let (key, value) = (Bytes::from_static(&[0, 1]), random_bytes(number, RECORD_BYTES));
-        [Change::Put { space: Keyspace::Slots, key, value }]
+        [Mutation::Put { space: Keyspace::Slots, key, value }]
     };
     (0..=records.flush_bytes / RECORD_BYTES as u64).for_each(|number| engine.commit(&put(number)).unwrap());
     let started = Instant::now();

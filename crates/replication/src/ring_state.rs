@@ -5,7 +5,7 @@
 //! up its data, so that it can be removed.
 
 use crate::fault_injection;
-use crate::storage::{Change, Committer, Engine, EngineError, Keyspace, StorageError};
+use crate::storage::{Committer, Engine, EngineError, Keyspace, Mutation, StorageError};
 use crate::tls::Tls;
 use annulus_proto::v1::SignedRing;
 use arc_swap::ArcSwapOption;
@@ -53,7 +53,7 @@ fn start_run(engine: &dyn Engine) -> Result<u64, EngineError> {
     let stored = engine.get(Keyspace::Meta, STARTS_KEY)?.and_then(|bytes| bytes[..].try_into().ok());
     let starts = stored.map_or(0, u32::from_be_bytes).saturating_add(1);
     let (key, value) = (Bytes::from_static(STARTS_KEY), Bytes::copy_from_slice(&starts.to_be_bytes()));
-    engine.commit(&[Change::Put { space: Keyspace::Meta, key, value }])?;
+    engine.commit(&[Mutation::Put { space: Keyspace::Meta, key, value }])?;
     Ok(u64::from(starts) << 32 | u64::from(rand::random::<u32>()))
 }
 
@@ -84,8 +84,8 @@ pub fn write_ring(engine: &dyn Engine, ring: &SignedRing) -> Result<(), EngineEr
     engine.commit(&to_changes(ring))
 }
 
-fn to_changes(ring: &SignedRing) -> Vec<Change> {
-    let put = |key, value: &Bytes| Change::Put {
+fn to_changes(ring: &SignedRing) -> Vec<Mutation> {
+    let put = |key, value: &Bytes| Mutation::Put {
         space: Keyspace::Meta,
         key: Bytes::from_static(key),
         value: value.clone(),
@@ -378,7 +378,7 @@ impl RingState {
         };
         if !self.is_retired() && self.with_current(is_released).unwrap_or(false) {
             let key = Bytes::from_static(RETIRED_KEY);
-            self.commit(vec![Change::Put { space: Keyspace::Meta, key, value: Bytes::new() }]).await?;
+            self.commit(vec![Mutation::Put { space: Keyspace::Meta, key, value: Bytes::new() }]).await?;
             self.retired.store(true, Ordering::Release);
             tracing::info!(epoch, "no partition is assigned to this node any more; releasing its data directory");
         }
@@ -395,12 +395,12 @@ impl RingState {
     async fn persist(&self, ring: &SignedRing, cancels_retirement: bool) -> Result<(), StorageError> {
         let mut changes = to_changes(ring);
         if cancels_retirement {
-            changes.push(Change::Remove { space: Keyspace::Meta, key: Bytes::from_static(RETIRED_KEY) });
+            changes.push(Mutation::Remove { space: Keyspace::Meta, key: Bytes::from_static(RETIRED_KEY) });
         }
         self.commit(changes).await
     }
 
-    async fn commit(&self, changes: Vec<Change>) -> Result<(), StorageError> {
+    async fn commit(&self, changes: Vec<Mutation>) -> Result<(), StorageError> {
         // Maintenance writes are accepted even while the commit queue is full of data.
         let reservation = self.committer.reserve_maintenance().await;
         self.committer.submit(changes, reservation).await

@@ -9,7 +9,7 @@ use super::virtual_time::{VirtualRing, query};
 use annulus_engine::DiskSpace;
 use annulus_redis::store::commit_record;
 use annulus_replication::replica::storage_key;
-use annulus_replication::storage::{Change, Engine, Keyspace};
+use annulus_replication::storage::{Engine, Keyspace, Mutation};
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
 use dynamo::object::{Actor, Object, Payload, Value};
@@ -160,7 +160,7 @@ async fn a_script_that_needs_another_slot_only_in_its_first_execution_commits() 
     let newer = format!("{{{key}}}newer");
     let [_, second, third] = replicas(&ring, &key)[..] else { unreachable!() };
     let object = with_value(&Object::default(), PRELOAD_ACTOR, ring.now_ms(), b"1").encode();
-    let put = [Change::Put {
+    let put = [Mutation::Put {
         space: Keyspace::Data,
         key: storage_key(ring.view.token(newer.as_bytes()), newer.as_bytes()),
         value: object,
@@ -230,7 +230,7 @@ fn preload_intent(ring: &VirtualRing, key: &str, condition: CommitCondition) {
     let mut record = Record::default();
     record.accept(intent).unwrap();
     let slot_key = Bytes::copy_from_slice(&slot(key.as_bytes()).to_be_bytes());
-    let change = [Change::Put { space: Keyspace::Slots, key: slot_key, value: record.encode() }];
+    let change = [Mutation::Put { space: Keyspace::Slots, key: slot_key, value: record.encode() }];
     replicas(ring, key).into_iter().for_each(|node| ring.engines[node].commit(&change).unwrap());
 }
 

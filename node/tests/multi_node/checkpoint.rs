@@ -7,7 +7,7 @@ use super::virtual_time::{VirtualRing, command};
 use crate::counting::open_replica;
 use annulus_redis::database::Database;
 use annulus_replication::replica::Replica;
-use annulus_replication::storage::{Change, Engine, Keyspace, MemoryEngine, ScanRange, SummaryLog};
+use annulus_replication::storage::{Engine, Keyspace, MemoryEngine, Mutation, ScanRange, SummaryLog};
 use bytes::Bytes;
 use dynamo::anti_entropy::LEAVES;
 use dynamo::token::SLOTS;
@@ -25,7 +25,7 @@ fn crash_image(engine: &MemoryEngine) -> Arc<MemoryEngine> {
     for space in [Keyspace::Data, Keyspace::Meta] {
         let items = engine.scan(space, &ScanRange::everything(), usize::MAX, usize::MAX).unwrap().items;
         let is_ring = |key: &Bytes| space == Keyspace::Meta && key.starts_with(b"ring");
-        let puts = items.into_iter().filter(|(key, _)| !is_ring(key)).map(|(key, value)| Change::Put {
+        let puts = items.into_iter().filter(|(key, _)| !is_ring(key)).map(|(key, value)| Mutation::Put {
             space,
             key,
             value,
@@ -45,7 +45,7 @@ async fn assert_restored_exactly(engine: &MemoryEngine, now_ms: u64) {
     let [with_checkpoint, without_checkpoint] = [crash_image(engine), crash_image(engine)];
     // Force a recount by deleting the checkpoint's header (the key `sums`), as nodes of version 0.5.0 and earlier do at startup.
     without_checkpoint
-        .commit(&[Change::Remove { space: Keyspace::Meta, key: Bytes::from_static(b"sums") }])
+        .commit(&[Mutation::Remove { space: Keyspace::Meta, key: Bytes::from_static(b"sums") }])
         .unwrap();
     let [restored, recounted]: [Replica; 2] =
         [&with_checkpoint, &without_checkpoint].map(|image| open_replica(image).0);

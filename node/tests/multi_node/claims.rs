@@ -3,7 +3,7 @@
 
 use super::virtual_time::{START_MS, VirtualRing, query};
 use annulus_replication::replica::storage_key;
-use annulus_replication::storage::{Change, Engine, Keyspace};
+use annulus_replication::storage::{Engine, Keyspace, Mutation};
 use dynamo::hlc::Hlc;
 use dynamo::object::{Actor, Object, Payload, Value};
 use futures::future::join_all;
@@ -185,7 +185,7 @@ async fn tombstone_that_one_replica_has_not_removed_is_no_write() {
     let [leader, _, third] = replicas(&ring, "key");
     let (key, value) =
         (storage_key(ring.view.token(b"key"), b"key"), written_long_ago(1, &Payload::Tombstone).encode());
-    ring.engines[third].commit(&[Change::Put { space: Keyspace::Data, key, value }]).unwrap();
+    ring.engines[third].commit(&[Mutation::Put { space: Keyspace::Data, key, value }]).unwrap();
     ring.start().await;
     let mut watcher = ring.client(leader).await;
     query::<()>(&mut watcher, "WATCH key").await;

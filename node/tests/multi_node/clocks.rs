@@ -2,7 +2,7 @@
 
 use super::virtual_time::{START_MS, VirtualRing, command, query};
 use annulus_replication::replica::storage_key;
-use annulus_replication::storage::{Change, Engine, Keyspace};
+use annulus_replication::storage::{Engine, Keyspace, Mutation};
 use dynamo::object::Object;
 use futures::StreamExt;
 use std::sync::atomic::Ordering::Relaxed;
@@ -225,7 +225,7 @@ async fn write_replaces_a_stored_value_from_the_future() {
         for key in (0..KEYS).map(|key| format!("key{key}")) {
             let [_, replicas @ ..] = super::claims::replicas(&ring, &key);
             let key = storage_key(ring.view.token(key.as_bytes()), key.as_bytes());
-            let put = [Change::Put { space: Keyspace::Data, key, value: value.clone() }];
+            let put = [Mutation::Put { space: Keyspace::Data, key, value: value.clone() }];
             replicas.into_iter().for_each(|node| ring.engines[node].commit(&put).unwrap());
         }
         ring.start().await;

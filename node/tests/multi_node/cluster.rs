@@ -6,7 +6,7 @@ use annulus_pki::{Authority, Bundle, RingSigner, Role, Subject, UnixTime};
 use annulus_proto::v1::SignedRing;
 use annulus_proto::v1::control_client::ControlClient;
 use annulus_replication::net::{self, BoxedIo, Connector};
-use annulus_replication::storage::{Change, Engine, Keyspace, MemoryEngine};
+use annulus_replication::storage::{Engine, Keyspace, MemoryEngine, Mutation};
 use annulus_replication::tls::{CustomCertificate, Tls};
 use bytes::Bytes;
 use dynamo::moves::{self, DesiredMember, DesiredRing};
@@ -162,14 +162,14 @@ impl Cluster {
     /// Writes pairs of a key and its encoded object directly to the disk of a stopped node.
     pub fn preload(&self, node: usize, items: impl IntoIterator<Item = (Bytes, Bytes)>) {
         assert!(self.running[node].is_none());
-        let put = |(key, value): (Bytes, Bytes)| Change::Put {
+        let put = |(key, value): (Bytes, Bytes)| Mutation::Put {
             space: Keyspace::Data,
             key: self.storage_key(&key),
             value,
         };
         // The node's checkpoint of its object counts lacks the new objects. Remove the checkpoint's header to force a recount.
-        let remove_header = Change::Remove { space: Keyspace::Meta, key: Bytes::from_static(b"sums") };
-        let changes: Vec<Change> = items.into_iter().map(put).chain([remove_header]).collect();
+        let remove_header = Mutation::Remove { space: Keyspace::Meta, key: Bytes::from_static(b"sums") };
+        let changes: Vec<Mutation> = items.into_iter().map(put).chain([remove_header]).collect();
         self.engines[node].commit(&changes).unwrap();
     }
 

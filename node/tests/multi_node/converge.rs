@@ -10,7 +10,7 @@ use super::virtual_time::{START_MS, VirtualRing};
 use annulus_node::config::Limits;
 use annulus_proto::v1::{Frame, Request, request::Operation};
 use annulus_replication::replica::storage_key;
-use annulus_replication::storage::{Change, Engine, Keyspace};
+use annulus_replication::storage::{Engine, Keyspace, Mutation};
 use bytes::Bytes;
 use dynamo::object::Object;
 use std::collections::BTreeMap;
@@ -180,7 +180,7 @@ async fn repair_sends_less_than_twice_the_divergent_bytes() {
     let view = ring.view.clone();
     let to_storage_key = |key: &Bytes| storage_key(view.token(key), key);
     for (engine, items) in ring.engines.iter().zip(items_by_node) {
-        let put = |(key, value)| Change::Put { space: Keyspace::Data, key: to_storage_key(&key), value };
+        let put = |(key, value)| Mutation::Put { space: Keyspace::Data, key: to_storage_key(&key), value };
         engine.commit(&Vec::from_iter(items.into_iter().map(put))).unwrap();
     }
     ring.start().await;

@@ -10,7 +10,7 @@ use annulus_node::config::Limits;
 use annulus_proto::v1::collect_request::Stage;
 use annulus_proto::v1::peer_client::PeerClient;
 use annulus_proto::v1::{CollectRequest, DeadObject};
-use annulus_replication::storage::{Change, Engine, Keyspace};
+use annulus_replication::storage::{Engine, Keyspace, Mutation};
 use bytes::Bytes;
 use dynamo::anti_entropy::item_hash;
 use dynamo::object::{Object, Payload};
@@ -176,7 +176,7 @@ async fn replica_refuses_to_collect_objects_that_differ_or_have_a_hint() {
     // (the ID) of node 2.
     let mut hint_key = incarnation(2).as_bytes().to_vec();
     hint_key.extend_from_slice(&cluster.storage_key(&key(1)));
-    let hint = Change::Put { space: Keyspace::Hints, key: Bytes::from(hint_key), value: live(0).encode() };
+    let hint = Mutation::Put { space: Keyspace::Hints, key: Bytes::from(hint_key), value: live(0).encode() };
     cluster.engines[0].commit(&[hint]).unwrap();
     cluster.start(0, limits()).await;
     let object = |number: usize, object: &Bytes| DeadObject {

@@ -8,7 +8,7 @@
 use super::cluster::with_value;
 use super::virtual_time::{VirtualRing, command, query};
 use annulus_replication::replica::storage_key;
-use annulus_replication::storage::{Change, Engine, Keyspace};
+use annulus_replication::storage::{Engine, Keyspace, Mutation};
 use dynamo::hlc::Hlc;
 use dynamo::object::{self, Actor, Object, WriteContext};
 use redis::RedisResult;
@@ -351,7 +351,7 @@ async fn a_value_that_a_transaction_has_read_is_not_lost_with_its_leader() {
     let failed_write = with_value(&Object::default(), WRITER_ID, scenario.ring.now_ms(), b"value").encode();
     let key = storage_key(scenario.ring.view.token(b"k"), b"k");
     scenario.ring.engines[leader]
-        .commit(&[Change::Put { space: Keyspace::Data, key, value: failed_write }])
+        .commit(&[Mutation::Put { space: Keyspace::Data, key, value: failed_write }])
         .unwrap();
     assert_eq!(scenario.query(leader, "SET k other NX").await, "nil");
     scenario.ring.isolated.send_replace(Some(leader));

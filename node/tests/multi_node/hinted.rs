@@ -5,7 +5,7 @@ use super::partitions::SETTLING_TIME;
 use super::virtual_time::{VirtualRing, query};
 use annulus_node::config::Limits;
 use annulus_replication::replica::storage_key;
-use annulus_replication::storage::{Change, DiskSpace, Engine, Keyspace, ScanRange};
+use annulus_replication::storage::{DiskSpace, Engine, Keyspace, Mutation, ScanRange};
 use bytes::Bytes;
 use dynamo::object::Object;
 use dynamo::ring::Quorums;
@@ -25,7 +25,7 @@ async fn hints_are_rarely_rescanned_and_are_delivered_when_the_node_returns() {
     let mut cluster = Cluster::new(nodes, partitions);
     // Store hints for node 1 directly in the storage engine of node 0. A hint's key starts with the target's ID (`incarnation`).
     let writer_id = 1;
-    let hint = |number: u32| Change::Put {
+    let hint = |number: u32| Mutation::Put {
         space: Keyspace::Hints,
         key: [incarnation(1).as_bytes(), &cluster.storage_key(&key(number))[..]].concat().into(),
         value: with_value(&Object::default(), writer_id, wall_ms(), &number.to_be_bytes()).encode(),
@@ -108,7 +108,7 @@ async fn refused_hint_reaches_a_quorum_even_if_its_target_gets_space() {
         assert_eq!(copies_and_hints(&ring).await, [1, 2]);
         let key = storage_key(ring.view.token(b"key"), b"key");
         ring.stop_node(third).await;
-        ring.engines[third].commit(&[Change::Remove { space: Keyspace::Data, key }]).unwrap();
+        ring.engines[third].commit(&[Mutation::Remove { space: Keyspace::Data, key }]).unwrap();
         let holders: Vec<_> =
             (0..5).filter(|&node| is_restarted && ring.engines[node].len(Keyspace::Hints) > 0).collect();
         for &node in &holders {

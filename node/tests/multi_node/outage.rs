@@ -4,7 +4,7 @@
 
 use super::cluster::with_payload;
 use super::virtual_time::{START_MS, VirtualRing, query};
-use annulus_replication::storage::{Change, DiskSpace, Engine, Keyspace, ScanRange};
+use annulus_replication::storage::{DiskSpace, Engine, Keyspace, Mutation, ScanRange};
 use bytes::Bytes;
 use dynamo::object::{Object, Payload};
 use dynamo::ring::{DATA_LEVEL_5, Ring, RingView};
@@ -159,7 +159,7 @@ async fn index_is_rebuilt_after_an_earlier_release_has_changed_the_objects() {
         let object = with_payload(&Object::default(), 1, START_MS, Some(START_MS + ttl_ms), payload);
         ring.preload((0..KEYS).map(|number| format!("{prefix}:{number}")), &object);
     }
-    let remove_header = [Change::Remove { space: Keyspace::Meta, key: Bytes::from_static(b"sums") }];
+    let remove_header = [Mutation::Remove { space: Keyspace::Meta, key: Bytes::from_static(b"sums") }];
     ring.engines.iter().for_each(|engine| engine.commit(&remove_header).unwrap());
     ring.start().await;
     sleep(60 * SECOND).await;

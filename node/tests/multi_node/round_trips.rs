@@ -5,7 +5,7 @@ use super::virtual_time::{START_MS, VirtualRing, query};
 use annulus_proto::v1::{InstallRingRequest, SignedRing};
 use annulus_redis::collections::is_page;
 use annulus_replication::replica::split_storage_key;
-use annulus_replication::storage::{Change, Engine, Keyspace, ScanRange};
+use annulus_replication::storage::{Engine, Keyspace, Mutation, ScanRange};
 use bytes::Bytes;
 use dynamo::object::Object;
 use dynamo::ring::to_json;
@@ -304,7 +304,7 @@ async fn large_collection_is_read_in_one_round_trip_unless_its_pages_are_stale()
     let mut save_page = |key: &[u8], value: &[u8]| {
         let [key, value] = [key, value].map(Bytes::copy_from_slice);
         if split_storage_key(&key).is_some_and(|(_, key)| is_page(&key)) {
-            old_pages.push(Change::Put { space: Keyspace::Data, key, value });
+            old_pages.push(Mutation::Put { space: Keyspace::Data, key, value });
         }
         ControlFlow::Continue(())
     };

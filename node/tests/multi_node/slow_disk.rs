@@ -4,7 +4,7 @@ use super::cluster::{Cluster, wait_until, wall_ms, with_value};
 use super::virtual_time::{command, query};
 use annulus_node::config::Limits;
 use annulus_replication::storage::{
-    Change, DiskSpace, Engine, EngineError, Keyspace, MemoryEngine, Page, ScanRange,
+    DiskSpace, Engine, EngineError, Keyspace, MemoryEngine, Mutation, Page, ScanRange,
 };
 use bytes::Bytes;
 use dynamo::object::Object;
@@ -52,8 +52,8 @@ impl Engine for SlowDisk {
         self.memory.get(space, key)
     }
 
-    fn commit(&self, changes: &[Change]) -> Result<(), EngineError> {
-        let keys = changes.iter().map(|(Change::Put { key, .. } | Change::Remove { key, .. })| key.clone());
+    fn commit(&self, changes: &[Mutation]) -> Result<(), EngineError> {
+        let keys = changes.iter().map(|(Mutation::Put { key, .. } | Mutation::Remove { key, .. })| key.clone());
         self.page_cache.lock().unwrap().extend(keys);
         self.memory.commit(changes)
     }

@@ -7,7 +7,7 @@ use annulus_node::config::Limits;
 use annulus_proto::uuid_bytes;
 use annulus_proto::v1::peer_client::PeerClient;
 use annulus_proto::v1::{Frame, ItemRange, PullRequest, Reply, Stored, reply, request::Operation};
-use annulus_replication::storage::{Change, Engine, Keyspace};
+use annulus_replication::storage::{Engine, Keyspace, Mutation};
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
 use dynamo::object::{Actor, Object, Payload, Value};
@@ -45,7 +45,9 @@ async fn oversized_hint_does_not_block_other_hints_for_an_older_node() {
     let (keys, small) = (keys::<3>(&cluster), with_value(&Object::default(), 1, wall_ms(), b"small"));
     for (key, object) in keys.iter().zip([oversized_object(), overwrites(), small]) {
         let key = [incarnation(1).as_bytes(), &cluster.storage_key(key)[..]].concat().into();
-        cluster.engines[0].commit(&[Change::Put { space: Keyspace::Hints, key, value: object.encode() }]).unwrap();
+        cluster.engines[0]
+            .commit(&[Mutation::Put { space: Keyspace::Hints, key, value: object.encode() }])
+            .unwrap();
     }
     let listener = TcpListener::bind(cluster.peer_address(1)).await.unwrap();
     cluster.start(0, Limits { anti_entropy_interval: Duration::from_secs(3600), ..limits() }).await;

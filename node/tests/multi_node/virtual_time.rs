@@ -10,7 +10,7 @@ use annulus_proto::v1::key_value_client::KeyValueClient;
 use annulus_proto::v1::{SignedRing, StatusRequest};
 use annulus_replication::net::{self, BoxedIo, Connector, Incoming};
 use annulus_replication::replica::storage_key;
-use annulus_replication::storage::{ActorIds, Change, Committer, Engine, Keyspace, MemoryEngine};
+use annulus_replication::storage::{ActorIds, Committer, Engine, Keyspace, MemoryEngine, Mutation};
 use dynamo::moves::{self, DesiredMember, DesiredRing};
 use dynamo::object::Object;
 use dynamo::ring::{Quorums, RingView, to_json};
@@ -179,25 +179,27 @@ impl VirtualRing {
         let key = storage_key(self.view.token(key.as_bytes()), key.as_bytes());
         let key = [incarnation(target).as_bytes(), &key[..]].concat().into();
         self.engines[holder]
-            .commit(&[Change::Put { space: Keyspace::Hints, key, value: object.encode() }])
+            .commit(&[Mutation::Put { space: Keyspace::Hints, key, value: object.encode() }])
             .unwrap();
     }
 
     /// Stores an object on one node, before the nodes start.
     pub fn preload_on(&self, node: usize, key: &str, object: &Object) {
         let key = storage_key(self.view.token(key.as_bytes()), key.as_bytes());
-        self.engines[node].commit(&[Change::Put { space: Keyspace::Data, key, value: object.encode() }]).unwrap();
+        self.engines[node]
+            .commit(&[Mutation::Put { space: Keyspace::Data, key, value: object.encode() }])
+            .unwrap();
     }
 
     /// Stores this object under each key on every node, before the nodes start.
     pub fn preload(&self, keys: impl IntoIterator<Item = impl AsRef<[u8]>>, object: &Object) {
         let value = object.encode();
-        let put = |key: &[u8]| Change::Put {
+        let put = |key: &[u8]| Mutation::Put {
             space: Keyspace::Data,
             key: storage_key(self.view.token(key), key),
             value: value.clone(),
         };
-        let changes: Vec<Change> = keys.into_iter().map(|key| put(key.as_ref())).collect();
+        let changes: Vec<Mutation> = keys.into_iter().map(|key| put(key.as_ref())).collect();
         self.engines.iter().for_each(|engine| engine.commit(&changes).unwrap());
     }
 

@@ -5,7 +5,7 @@
 //! discards the unsynced commits, although the oldest few may survive.
 
 use annulus_replication::storage::{
-    Change, DiskSpace, Engine, EngineError, Keyspace, MemoryKeyspaces, Page, ScanRange,
+    DiskSpace, Engine, EngineError, Keyspace, MemoryKeyspaces, Mutation, Page, ScanRange,
 };
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -17,7 +17,7 @@ use std::time::Duration;
 const SEGMENT_COMMITS: usize = 64;
 
 /// A callback for every commit that is written.
-pub type OnCommit = Arc<dyn Fn(&[Change]) + Send + Sync>;
+pub type OnCommit = Arc<dyn Fn(&[Mutation]) + Send + Sync>;
 
 /// A disk with an engine's data.
 pub struct Disk {
@@ -34,7 +34,7 @@ struct State {
     /// The data that survives a power loss.
     synced: MemoryKeyspaces,
     /// Commits that were written and not synced, oldest first.
-    unsynced: Vec<Vec<Change>>,
+    unsynced: Vec<Vec<Mutation>>,
     /// Number of commits in the current segment.
     segment_commits: usize,
     /// Whether the directory entry of the current segment is durable.
@@ -100,7 +100,7 @@ impl Disk {
         let mut state = self.state.lock();
         let surviving_commits =
             if state.is_segment_entry_durable { surviving_commits.min(state.unsynced.len()) } else { 0 };
-        let surviving: Vec<Vec<Change>> = state.unsynced.drain(..).take(surviving_commits).collect();
+        let surviving: Vec<Vec<Mutation>> = state.unsynced.drain(..).take(surviving_commits).collect();
         for changes in &surviving {
             state.synced.apply(changes);
         }
@@ -148,7 +148,7 @@ impl Disk {
 }
 
 impl State {
-    fn append(&mut self, changes: &[Change]) {
+    fn append(&mut self, changes: &[Mutation]) {
         if self.segment_commits == SEGMENT_COMMITS {
             self.segment_commits = 0;
             self.is_segment_entry_durable = self.sync_policy.syncs_directory;
@@ -190,7 +190,7 @@ impl Engine for Disk {
         Ok(state.written.of(space).get(key).cloned())
     }
 
-    fn commit(&self, changes: &[Change]) -> Result<(), EngineError> {
+    fn commit(&self, changes: &[Mutation]) -> Result<(), EngineError> {
         let mut state = self.state.lock();
         let fails = state.commit_failures_left > 0 || state.fault == Some(DiskFault::CommitErrors);
         state.commit_failures_left = state.commit_failures_left.saturating_sub(1);
@@ -220,13 +220,13 @@ impl Engine for Disk {
 mod tests {
     use super::*;
 
-    fn put(key: usize) -> [Change; 1] {
+    fn put(key: usize) -> [Mutation; 1] {
         let key = Bytes::from(key.to_string());
-        [Change::Put { space: Keyspace::Data, value: key.clone(), key }]
+        [Mutation::Put { space: Keyspace::Data, value: key.clone(), key }]
     }
 
     fn keys_after_power_loss(sync_policy: SyncPolicy, commits: usize, surviving_commits: usize) -> usize {
-        let disk = Disk::new(sync_policy, Duration::ZERO, Arc::new(|_: &[Change]| {}));
+        let disk = Disk::new(sync_policy, Duration::ZERO, Arc::new(|_: &[Mutation]| {}));
         for key in 0..commits {
             disk.commit(&put(key)).unwrap();
         }
@@ -252,7 +252,7 @@ mod tests {
 
     #[test]
     fn a_failed_commit_may_have_been_written() {
-        let disk = Disk::new(SyncPolicy::default(), Duration::ZERO, Arc::new(|_: &[Change]| {}));
+        let disk = Disk::new(SyncPolicy::default(), Duration::ZERO, Arc::new(|_: &[Mutation]| {}));
         disk.fail_commits(1, false);
         assert!(disk.commit(&put(1)).is_err());
         disk.fail_commits(1, true);

@@ -20,7 +20,7 @@ use crate::{subscribers, trace};
 use annulus_node::config::Limits;
 use annulus_replication::replica::storage_key;
 use annulus_replication::ring_state::RING_KEY;
-use annulus_replication::storage::{Change, Engine, Keyspace};
+use annulus_replication::storage::{Engine, Keyspace, Mutation};
 use anyhow::{Context as _, Result, bail, ensure};
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
@@ -430,10 +430,10 @@ impl Harness {
         let value =
             Value { timestamp, expires_at_ms: None, payload: Payload::Bytes(key.clone()), is_overwrite: false };
         let value = Object::default().overwrite(Actor { incarnation: 1, birth: 1 }, value).encode();
-        let copy = Change::Put { space: Keyspace::Data, key: storage_key(view.token(&key), &key), value };
+        let copy = Mutation::Put { space: Keyspace::Data, key: storage_key(view.token(&key), &key), value };
         // The node's checkpoint of its object counts does not include the copy. Remove the checkpoint's header, so that the node
         // scans its disk when it restarts.
-        let remove_header = Change::Remove { space: Keyspace::Meta, key: Bytes::from_static(b"sums") };
+        let remove_header = Mutation::Remove { space: Keyspace::Meta, key: Bytes::from_static(b"sums") };
         volume.disk.commit(&[copy, remove_header])?;
         self.power_cycle(node).await?;
         Ok(key)

@@ -16,7 +16,7 @@ use crate::updates::{Contents, Update};
 use annulus_planner::Processes;
 use annulus_replication::fault_injection;
 use annulus_replication::ring_state::is_retired;
-use annulus_replication::storage::{Change, Keyspace};
+use annulus_replication::storage::{Keyspace, Mutation};
 use bytes::Bytes;
 use dynamo::object::{Context, Dot, Object};
 use dynamo::ring::{Quorums, RingView};
@@ -243,10 +243,10 @@ impl Shared {
         // Whether the scenario aims its faults at slots that have just stored an intent.
         let targets_intents = self.scenario.targets_intents;
         let disk_id = incarnation.as_u64_pair().1;
-        let on_commit = move |changes: &[Change]| {
+        let on_commit = move |changes: &[Mutation]| {
             for change in changes {
                 trace.record_event(b'k', disk_id, change.key());
-                if let Change::Put { value, .. } = change {
+                if let Mutation::Put { value, .. } = change {
                     trace.record_event(b'v', change.space() as u64, value);
                 }
             }
@@ -398,29 +398,29 @@ impl Shared {
 }
 
 /// If a change stores an intent, returns the intent's hash slot and home slot.
-fn intent_in(change: &Change) -> Option<[u16; 2]> {
-    let Change::Put { space: Keyspace::Slots, key, value } = change else { return None };
+fn intent_in(change: &Mutation) -> Option<[u16; 2]> {
+    let Mutation::Put { space: Keyspace::Slots, key, value } = change else { return None };
     let condition = Record::decode(value.clone()).ok()?.condition()?;
     Some([u16::from_be_bytes(*key.first_chunk()?), condition.home])
 }
 
 /// Reports a disk's committed changes to the oracle. `disk_id` is the low 64 bits of the volume's incarnation.
-fn notify_oracle(oracle: &Mutex<Oracle>, disk_id: u64, changes: &[Change]) {
+fn notify_oracle(oracle: &Mutex<Oracle>, disk_id: u64, changes: &[Mutation]) {
     for change in changes {
         match change {
-            Change::Remove { space: Keyspace::Data, key } => {
+            Mutation::Remove { space: Keyspace::Data, key } => {
                 oracle.lock().record_object_removal(
                     disk_id,
                     &key.slice(DATA_PREFIX_BYTES.min(key.len())..),
                     trace::now(),
                 );
             }
-            Change::Remove { space: Keyspace::Hints, key } => {
+            Mutation::Remove { space: Keyspace::Hints, key } => {
                 oracle.lock().record_hint_removal(disk_id, key, &key.slice(HINT_PREFIX_BYTES.min(key.len())..));
             }
             _ => {}
         }
-        let Change::Put { space, key, value } = change else { continue };
+        let Mutation::Put { space, key, value } = change else { continue };
         let prefix_bytes = match space {
             Keyspace::Data => {
                 oracle.lock().record_object(

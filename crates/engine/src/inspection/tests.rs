@@ -4,7 +4,7 @@
 //! sorted files on disk, and its *keyspaces* are column families.
 
 use super::*;
-use crate::{Change, Engine, EngineError, FjallEngine, FjallOptions};
+use crate::{Engine, EngineError, FjallEngine, FjallOptions, Mutation};
 use bytes::Bytes;
 use std::os::unix::fs::FileExt;
 
@@ -18,9 +18,9 @@ fn open(directory: &Path) -> Result<FjallEngine, EngineError> {
     FjallEngine::open(directory, &FjallOptions::default())
 }
 
-fn put(space: Keyspace, key: u32, value_bytes: usize) -> Change {
+fn put(space: Keyspace, key: u32, value_bytes: usize) -> Mutation {
     let value = Bytes::from(key.to_be_bytes().repeat(value_bytes / 4));
-    Change::Put { space, key: Bytes::copy_from_slice(&key.to_be_bytes()), value }
+    Mutation::Put { space, key: Bytes::copy_from_slice(&key.to_be_bytes()), value }
 }
 
 /// Creates a store with `COMMITS` commits of a few hundred bytes each. Each commit writes its number as a key to two

@@ -26,7 +26,7 @@ pub(super) struct Actors {
     floor: AtomicU64,
     /// The number of failed commits that `floor` accounts for.
     failed_commits: AtomicU64,
-    /// Commits writes to disk, in batches. It is used here only for its count of failed commits.
+    /// Used only for its count of failed commits.
     committer: Committer,
 }
 
@@ -126,7 +126,7 @@ impl Actors {
     /// Returns the floor for all slots. If a commit has failed since the last call, first raises the floor above all existing actors,
     /// because peers may have received dots that were rolled back here.
     fn floor(&self) -> u64 {
-        let failed = self.committer.failed_batches();
+        let failed = self.committer.failed_commits();
         if failed != self.failed_commits.load(Ordering::Acquire) {
             self.floor.fetch_max(self.actor_ids.next(), Ordering::AcqRel);
             self.failed_commits.store(failed, Ordering::Release);

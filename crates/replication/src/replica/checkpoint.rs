@@ -14,7 +14,7 @@
 
 use super::flushed::FlushTimes;
 use super::{Counters, Leaves, Replica, ReplicaError, counters_codec, index, ledger, recount};
-use crate::storage::{Change, DiskSpace, Engine, EngineError, Keyspace, ScanRange, SummaryLog, Work};
+use crate::storage::{DiskSpace, Engine, EngineError, Keyspace, Mutation, ScanRange, SummaryLog, Work};
 use annulus_store::database::Database;
 use bytes::{Buf, BufMut, Bytes};
 use dynamo::hlc::Hlc;
@@ -83,7 +83,7 @@ fn mark_index_if_stale(engine: &dyn Engine) -> Result<(), EngineError> {
         |space| Ok(engine.scan(space, &ScanRange::everything(), items_max, bytes_max)?.items.is_empty());
     let is_stale = !(is_empty(Keyspace::Data)? && is_empty(Keyspace::Index)?);
     let upgrade = header.map(|header| put(HEADER_KEY, header.encode()));
-    let changes: Vec<Change> = upgrade.into_iter().chain(is_stale.then(index::stale_marker)).collect();
+    let changes: Vec<Mutation> = upgrade.into_iter().chain(is_stale.then(index::stale_marker)).collect();
     if changes.is_empty() { Ok(()) } else { engine.commit(&changes) }
 }
 
@@ -182,7 +182,7 @@ impl Replica {
         let (engine, counts) = (self.engine().as_ref(), counters_codec::encode(&self.counters, &self.leaves));
         // The overlay holds the writes that are not committed yet. A write is counted and added to the overlay under one lock. So
         // if no write is pending there and no commit has failed, the counters match the engine's contents.
-        if self.committer().failed_batches() > 0 || self.objects.overlay.has_pending() {
+        if self.committer().failed_commits() > 0 || self.objects.overlay.has_pending() {
             return Ok(false);
         }
         let folded = record_keys_from(engine, Header::load(engine)?.map_or(0, |header| header.first_record))?;
@@ -243,7 +243,7 @@ impl Checkpoint {
         }
     }
 
-    fn changes(&self) -> Vec<Change> {
+    fn changes(&self) -> Vec<Mutation> {
         let header = Header { first_record: self.first_record, cleared_until: self.cleared_until.clone() };
         changes(&header, counters_codec::encode(&self.counters, &self.leaves), &self.folded)
     }
@@ -280,17 +280,17 @@ impl Header {
 }
 
 /// Returns the changes that store a checkpoint and delete the records that it includes.
-fn changes(header: &Header, counts: Bytes, folded: &[Bytes]) -> Vec<Change> {
+fn changes(header: &Header, counts: Bytes, folded: &[Bytes]) -> Vec<Mutation> {
     let stored = [put(HEADER_KEY, header.encode()), put(CHECKPOINT_KEY, counts)];
     stored.into_iter().chain(folded.iter().cloned().map(remove)).collect()
 }
 
-fn put(key: &'static [u8], value: Bytes) -> Change {
-    Change::Put { space: Keyspace::Meta, key: Bytes::from_static(key), value }
+fn put(key: &'static [u8], value: Bytes) -> Mutation {
+    Mutation::Put { space: Keyspace::Meta, key: Bytes::from_static(key), value }
 }
 
-fn remove(key: Bytes) -> Change {
-    Change::Remove { space: Keyspace::Meta, key }
+fn remove(key: Bytes) -> Mutation {
+    Mutation::Remove { space: Keyspace::Meta, key }
 }
 
 /// Returns the keys of the stored log records whose numbers are at least `first`.

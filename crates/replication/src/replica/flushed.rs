@@ -11,7 +11,7 @@ mod announced;
 
 use super::{Counters, ObjectStats, Replica, ReplicaError, token_and_key};
 use crate::fault_injection;
-use crate::storage::{Change, Engine, EngineError, FLUSH_TIMES_KEY, Keyspace, ScanRange, Submitted, Work};
+use crate::storage::{Engine, EngineError, FLUSH_TIMES_KEY, Keyspace, Mutation, ScanRange, Submitted, Work};
 use announced::AnnouncedFlushes;
 use annulus_store::database::Database;
 use bytes::Bytes;
@@ -208,7 +208,7 @@ impl Replica {
         }
         // Store the times even if they are unchanged, because an earlier commit may have failed.
         let value = self.flush_times().into_iter().flat_map(u64::to_be_bytes).collect();
-        let change = Change::Put { space: Keyspace::Meta, key: Bytes::from_static(FLUSH_TIMES_KEY), value };
+        let change = Mutation::Put { space: Keyspace::Meta, key: Bytes::from_static(FLUSH_TIMES_KEY), value };
         self.committer().submit([change], reservation)
     }
 

@@ -7,7 +7,7 @@
 use super::hints::{Hints, split_hint_key, target_and_token};
 use super::{ReplicaError, counters_codec, split_storage_key, storage_key};
 use crate::replica::{Counters, Leaves, Objects, Overlay};
-use crate::storage::{Change, Committer, Engine, Keyspace, MemoryEngine, Reader};
+use crate::storage::{Committer, Engine, Keyspace, MemoryEngine, Mutation, Reader};
 use annulus_fuzz::{FuzzRng, fuzz, mutate, with_memory_limit};
 use annulus_store::config::Limits;
 use bytes::Bytes;
@@ -96,10 +96,10 @@ async fn use_hints_among_corrupt_entries(rng: &mut FuzzRng) {
     let put = |rng: &mut FuzzRng| {
         let (key, value) = (random_hint_key(rng), random_object(rng).encode());
         let key = Bytes::from(mutate(rng, &key, &value));
-        Change::Put { space: Keyspace::Hints, key, value: mutate(rng, &value, b"").into() }
+        Mutation::Put { space: Keyspace::Hints, key, value: mutate(rng, &value, b"").into() }
     };
-    let changes: Vec<Change> = (0..8).map(|_| put(rng)).collect();
-    let has_key = |change: &&Change| matches!(change, Change::Put { key, .. } if !key.is_empty());
+    let changes: Vec<Mutation> = (0..8).map(|_| put(rng)).collect();
+    let has_key = |change: &&Mutation| matches!(change, Mutation::Put { key, .. } if !key.is_empty());
     engine.commit(&changes.iter().filter(has_key).cloned().collect::<Vec<_>>()).unwrap();
     // Open a hint store on the corrupt data. Its overlay holds the writes that the committer has not committed yet.
     let (cache_bytes, commit_time) = (0, Duration::ZERO);

@@ -10,7 +10,7 @@
 //! entry: every replica checks the object itself.
 
 use super::{Digest, ObjectStats, Replica, ReplicaError, token_and_key};
-use crate::storage::{Change, Engine, EngineError, INDEX_PREFIX, Keyspace, Purpose, ScanRange, Submitted};
+use crate::storage::{Engine, EngineError, INDEX_PREFIX, Keyspace, Mutation, Purpose, ScanRange, Submitted};
 use bytes::{BufMut, Bytes};
 use dynamo::hlc::Hlc;
 use dynamo::object::{Object, Payload};
@@ -150,17 +150,17 @@ pub(super) fn changes(
     storage_key: &[u8],
     before: Option<Position>,
     after: Option<Position>,
-) -> impl Iterator<Item = Change> + use<> {
+) -> impl Iterator<Item = Mutation> + use<> {
     let (space, has_moved) = (Keyspace::Index, before != after);
     let key =
         |position: Option<Position>| position.filter(|_| has_moved).map(|position| position.key(storage_key));
-    let removal = key(before).map(|key| Change::Remove { space, key });
-    removal.into_iter().chain(key(after).map(|key| Change::Put { space, key, value: Bytes::new() }))
+    let removal = key(before).map(|key| Mutation::Remove { space, key });
+    removal.into_iter().chain(key(after).map(|key| Mutation::Put { space, key, value: Bytes::new() }))
 }
 
 /// Returns the change that marks the index as stale.
-pub(super) fn stale_marker() -> Change {
-    Change::Put { space: Keyspace::Meta, key: Bytes::from_static(STALE_KEY), value: Bytes::new() }
+pub(super) fn stale_marker() -> Mutation {
+    Mutation::Put { space: Keyspace::Meta, key: Bytes::from_static(STALE_KEY), value: Bytes::new() }
 }
 
 impl Default for IndexState {
@@ -177,8 +177,8 @@ impl IndexState {
     }
 
     /// Records the entries that a commit has added. After a failed commit, any entry that it changes may exist.
-    pub(super) fn committed(&self, changes: &[Change], is_committed: bool) {
-        let may_exist = |change: &&Change| !is_committed || matches!(change, Change::Put { .. });
+    pub(super) fn committed(&self, changes: &[Mutation], is_committed: bool) {
+        let may_exist = |change: &&Mutation| !is_committed || matches!(change, Mutation::Put { .. });
         let added = changes.iter().filter(|change| change.space() == Keyspace::Index).filter(may_exist);
         for Position { section, at_ms } in added.filter_map(|change| Position::of_key(change.key())) {
             for earliest_ms in &self.earliest_added_ms[section as usize] {
@@ -210,7 +210,7 @@ impl Replica {
             }
         }
         if self.index.is_stale.swap(false, SeqCst) {
-            let removal = Change::Remove { space: Keyspace::Meta, key: Bytes::from_static(STALE_KEY) };
+            let removal = Mutation::Remove { space: Keyspace::Meta, key: Bytes::from_static(STALE_KEY) };
             // If this commit fails, the next start rebuilds the index again.
             let _ = self.committer().submit([removal], self.committer().reserve_maintenance().await).await;
             tracing::info!("rebuilt the index of expiring keys");

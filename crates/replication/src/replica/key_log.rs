@@ -1,7 +1,7 @@
 //! Maintains the [`KeyLog`]: applies the ring's policy, limits the log's size, and removes the records that are no longer needed.
 
 use super::{Replica, ReplicaError};
-use crate::storage::{Change, KeyLog, Keyspace};
+use crate::storage::{KeyLog, Keyspace, Mutation};
 use annulus_store::config::Limits;
 use dynamo::token::Token;
 use std::sync::Arc;
@@ -78,7 +78,7 @@ impl Replica {
             // The log's header is stored only together with another change.
             keys.push(KeyLog::record_key(start));
         }
-        let removals = keys.into_iter().map(|key| Change::Remove { space: Keyspace::Meta, key });
+        let removals = keys.into_iter().map(|key| Mutation::Remove { space: Keyspace::Meta, key });
         self.committer().submit(removals, self.committer().reserve_maintenance().await).await?;
         Ok(next)
     }

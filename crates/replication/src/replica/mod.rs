@@ -67,7 +67,7 @@ pub use wait_queues::{QueuePosition, WaitQueueTable};
 use crate::clock::{SystemClock, WallClock};
 use crate::fault_injection;
 use crate::ring_state::{InstalledRing, RingState};
-use crate::storage::{ActorIds, Change, Committer, Engine, EngineError, Pacer, Reader, StorageError};
+use crate::storage::{ActorIds, Committer, Engine, EngineError, Mutation, Pacer, Reader, StorageError};
 use actors::Actors;
 use annulus_store::ObjectBounds;
 use annulus_store::config::Limits;
@@ -231,7 +231,7 @@ pub struct Overlays {
 
 impl Overlays {
     /// The committer's callback. Removes `changes` from the pending writes after their commit has succeeded or failed.
-    pub fn committed(&self, changes: &[Change], is_committed: bool) {
+    pub fn committed(&self, changes: &[Mutation], is_committed: bool) {
         // Handle `slots` first, because rolling back a transaction record marks its slot as undecided again. Reads must see that
         // mark before the transactions' writes disappear from `data`.
         for overlay in [&self.slots, &self.data, &self.hints] {

@@ -15,7 +15,7 @@ pub use digest::Digest;
 pub(super) use update::{NewValue, RecordChange};
 
 use super::ledger::Ledger;
-use crate::storage::{Change, Committer, EngineError, Keyspace, Reader, Work};
+use crate::storage::{Committer, EngineError, Keyspace, Mutation, Reader, Work};
 use bytes::{BufMut, Bytes, BytesMut};
 use digest::Digests;
 use dynamo::anti_entropy::item_hash;
@@ -199,13 +199,13 @@ impl Overlay {
         let _ = self.rollback_callback.set(callback);
     }
 
-    /// Called by the committer when a batch has been committed or has failed. Removes the batch's pending writes, except those
+    /// Called by the committer when a commit has succeeded or failed. Removes its pending writes, except those
     /// that a later change has replaced, so that reads use the committed value again.
-    pub fn committed(&self, changes: &[Change], is_committed: bool) {
+    pub fn committed(&self, changes: &[Mutation], is_committed: bool) {
         for change in changes {
             let (space, key, value) = match change {
-                Change::Put { space, key, value } => (space, key, Some(value)),
-                Change::Remove { space, key } => (space, key, None),
+                Mutation::Put { space, key, value } => (space, key, Some(value)),
+                Mutation::Remove { space, key } => (space, key, None),
             };
             if *space != self.space {
                 continue;

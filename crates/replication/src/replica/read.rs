@@ -66,13 +66,13 @@ impl Replica {
 
     /// Returns a mark for the writes that follow. It does not validate reads, because a rollback may be in progress.
     pub(crate) fn mark_before_write(&self) -> RollbackMark {
-        RollbackMark(self.committer().failed_batches())
+        RollbackMark(self.committer().failed_commits())
     }
 
     /// Whether a commit has failed since a mark was taken.
     #[must_use]
     pub fn has_failed_since(&self, mark: RollbackMark) -> bool {
-        self.committer().failed_batches() != mark.0
+        self.committer().failed_commits() != mark.0
     }
 }
 

@@ -116,13 +116,13 @@ mod tests {
         let memory = MemoryEngine::new();
         // Any writer ID will do for the version vectors.
         let actor = Actor { incarnation: 1, birth: 1 };
-        let changes: Vec<crate::storage::Change> = (0..10_000u64)
+        let changes: Vec<crate::storage::Mutation> = (0..10_000u64)
             .map(|number| {
                 let token = dynamo::token::Token(number.wrapping_mul(0x9e37_79b9_7f4a_7c15));
                 let payload = Payload::Bytes(Bytes::from(vec![7; usize::try_from(number % 50).unwrap()]));
                 let value =
                     Value { timestamp: Hlc::from_wall(number), expires_at_ms: None, payload, is_overwrite: false };
-                crate::storage::Change::Put {
+                crate::storage::Mutation::Put {
                     space: Keyspace::Data,
                     key: crate::replica::storage_key(token, b"key"),
                     value: Object::default().overwrite(actor, value).encode(),

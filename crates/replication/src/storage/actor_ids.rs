@@ -2,7 +2,7 @@
 //! the node's incarnation and a *birth*: a number that is unique within its data directory. The high bits of a birth are its *series*,
 //! and the low bits are a counter.
 
-use annulus_engine::{Change, Engine, EngineError, Keyspace};
+use annulus_engine::{Engine, EngineError, Keyspace, Mutation};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -140,7 +140,7 @@ fn reserve_series(engine: &dyn Engine, from: u64) -> Result<u64, EngineError> {
         let series = last.map_or(from, |last| from.max(last.saturating_add(1)));
         let (key, value) =
             (Bytes::from_static(MONOTONIC_SERIES_KEY), Bytes::copy_from_slice(&series.to_be_bytes()));
-        engine.commit(&[Change::Put { space: Keyspace::Meta, key, value }])?;
+        engine.commit(&[Mutation::Put { space: Keyspace::Meta, key, value }])?;
         return Ok(series);
     }
     let mut series = from;
@@ -148,7 +148,7 @@ fn reserve_series(engine: &dyn Engine, from: u64) -> Result<u64, EngineError> {
         series += 1;
     }
     let key = series_key(series);
-    engine.commit(&[Change::Put { space: Keyspace::Meta, key, value: Bytes::new() }])?;
+    engine.commit(&[Mutation::Put { space: Keyspace::Meta, key, value: Bytes::new() }])?;
     Ok(series)
 }
 
@@ -244,7 +244,7 @@ mod tests {
                 let key = Bytes::from(annulus_fuzz::mutate(rng, &nearby_key, b"births"));
                 let value = rng.bytes(3).into();
                 if !key.is_empty() {
-                    engine.commit(&[Change::Put { space: Keyspace::Meta, key, value }]).unwrap();
+                    engine.commit(&[Mutation::Put { space: Keyspace::Meta, key, value }]).unwrap();
                 }
             }
             let (first, second) =

@@ -84,9 +84,9 @@ impl DiskGuard {
         })
     }
 
-    /// Checks a batch of queued writes before it is committed. `has_new_data` is set if any of them was admitted as [`Purpose::NewData`].
+    /// Checks a group of queued writes before it is committed. `has_new_data` is set if any of them was admitted as [`Purpose::NewData`].
     ///
-    /// The batch that fills the disk is still committed, because rejecting it would fail every write that is queued behind it.
+    /// The group that fills the disk is still committed, because rejecting it would fail every write that is queued behind it.
     pub(super) fn check(&self, has_new_data: bool, bytes: u64) -> Result<(), StorageError> {
         self.update(bytes).or_else(|error| match has_new_data {
             true => require_free(self.engine.disk(), bytes, self.bytes_reserved / 4 * 3).map_err(|_| error),

@@ -13,7 +13,7 @@
 //! ```
 
 use crate::fault_injection;
-use annulus_engine::{Change, Engine, EngineError, Keyspace, ScanRange};
+use annulus_engine::{Engine, EngineError, Keyspace, Mutation, ScanRange};
 use annulus_proto::v1::KeyLogMark;
 use annulus_store::hidden_keys::is_archived;
 use bytes::{Buf, BufMut, Bytes};
@@ -180,7 +180,7 @@ impl KeyLog {
 
     /// Adds a record, and the header if it has changed, to the changes of a commit. Skips the changes whose indexes are in `unlogged`,
     /// which is sorted.
-    pub(super) fn append(&self, changes: &mut Vec<Change>, unlogged: &[usize]) -> Option<Appended> {
+    pub(super) fn append(&self, changes: &mut Vec<Mutation>, unlogged: &[usize]) -> Option<Appended> {
         let mut state = self.0.lock();
         if changes.is_empty() || !state.is_enabled && state.version == state.durable_version {
             return None;
@@ -190,7 +190,7 @@ impl KeyLog {
             let position = state.end;
             state.end += record.len() as u64;
             state.version += u64::from(position / HEADER_INTERVAL_BYTES != state.end / HEADER_INTERVAL_BYTES);
-            changes.push(Change::Put {
+            changes.push(Mutation::Put {
                 space: Keyspace::Meta,
                 key: Self::record_key(position),
                 value: record.into(),
@@ -208,7 +208,7 @@ impl KeyLog {
         }
         let end = state.extend_last_run();
         if state.version != state.durable_version {
-            changes.push(Change::Put {
+            changes.push(Mutation::Put {
                 space: Keyspace::Meta,
                 key: Bytes::from_static(HEADER_KEY),
                 value: state.header(),
@@ -285,15 +285,15 @@ impl State {
     }
 }
 
-fn is_flush(change: &Change) -> bool {
-    matches!(change, Change::Put { space: Keyspace::Meta, key, .. } if key == FLUSH_TIMES_KEY)
+fn is_flush(change: &Mutation) -> bool {
+    matches!(change, Mutation::Put { space: Keyspace::Meta, key, .. } if key == FLUSH_TIMES_KEY)
 }
 
 /// Lists the written keys. A removal changes nothing that clients can see.
-fn encode_record(changes: &[Change], unlogged: &[usize]) -> Vec<u8> {
+fn encode_record(changes: &[Mutation], unlogged: &[usize]) -> Vec<u8> {
     let mut record = Vec::new();
     for (index, change) in changes.iter().enumerate() {
-        let Change::Put { space: Keyspace::Data, key, .. } = change else { continue };
+        let Mutation::Put { space: Keyspace::Data, key, .. } = change else { continue };
         let key = key.get(size_of::<Token>()..).unwrap_or_default();
         if is_archived(key) && unlogged.binary_search(&index).is_err() {
             // The engine's limit for keys fits in 16 bits.
@@ -317,9 +317,12 @@ mod tests {
         log
     }
 
-    fn puts(keys: &[&str]) -> Vec<Change> {
-        let put =
-            |key| Change::Put { space: Keyspace::Data, key: format!("12345678{key}").into(), value: Bytes::new() };
+    fn puts(keys: &[&str]) -> Vec<Mutation> {
+        let put = |key| Mutation::Put {
+            space: Keyspace::Data,
+            key: format!("12345678{key}").into(),
+            value: Bytes::new(),
+        };
         keys.iter().map(put).collect()
     }
 
@@ -373,7 +376,7 @@ mod tests {
         commit(&engine, &log, &["a"], &[]);
         let before = log.durable_end();
         for (key, value) in engine.scan(Keyspace::Meta, &ScanRange::everything(), 100, 1000).unwrap().items {
-            snapshot.commit(&[Change::Put { space: Keyspace::Meta, key, value }]).unwrap();
+            snapshot.commit(&[Mutation::Put { space: Keyspace::Meta, key, value }]).unwrap();
         }
         commit(&engine, &log, &["b"], &[]);
         let after = log.durable_end();

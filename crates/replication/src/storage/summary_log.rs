@@ -4,7 +4,7 @@
 //! The log has one record for each commit, which describes how the commit changes those counters and checksums. The record is written
 //! atomically with the commit. `replica/ledger.rs` encodes the records, and `replica/checkpoint.rs` replays them.
 
-use annulus_engine::{Change, Keyspace, ScanRange};
+use annulus_engine::{Keyspace, Mutation, ScanRange};
 use bytes::Bytes;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 
@@ -43,11 +43,11 @@ impl SummaryLog {
 
     /// Allocates the next number, and returns the engine write that stores `content` as that record. Returns `None` if `content`
     /// is empty or the log is disabled.
-    pub(super) fn record(&self, content: Vec<u8>) -> Option<Change> {
+    pub(super) fn record(&self, content: Vec<u8>) -> Option<Mutation> {
         let next = |number| (number > 0 && !content.is_empty()).then_some(number + 1);
         let key = Self::key(self.next_number.fetch_update(SeqCst, SeqCst, next).ok()?);
         self.written_bytes.fetch_add(content.len() as u64, SeqCst);
-        Some(Change::Put { space: Keyspace::Meta, key, value: content.into() })
+        Some(Mutation::Put { space: Keyspace::Meta, key, value: content.into() })
     }
 
     /// Returns the key range in [`Keyspace::Meta`] of the records from number `first` on.

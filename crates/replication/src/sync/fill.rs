@@ -11,7 +11,7 @@ use super::pull::{Pulled, Puller};
 use super::span::Span;
 use crate::fault_injection;
 use crate::ring_state::InstalledRing;
-use crate::storage::{Change, EngineError, Keyspace, Purpose, StorageError};
+use crate::storage::{EngineError, Keyspace, Mutation, Purpose, StorageError};
 use annulus_proto::v1::{Moved, reply, request::Operation};
 use bytes::Bytes;
 use dynamo::preference::MemberIndex;
@@ -400,9 +400,9 @@ async fn request_from_enough<F: Future<Output = Result<(), String>>>(
     }
 }
 
-fn encode_moved(moved: Moved) -> Change {
+fn encode_moved(moved: Moved) -> Mutation {
     let numbers = [moved.target_epoch, moved.bytes, moved.items].map(u64::to_be_bytes).concat();
-    Change::Put { space: Keyspace::Meta, key: Bytes::from_static(MOVED_KEY), value: numbers.into() }
+    Mutation::Put { space: Keyspace::Meta, key: Bytes::from_static(MOVED_KEY), value: numbers.into() }
 }
 
 fn decode_moved(stored: Option<Bytes>) -> Moved {

@@ -22,7 +22,7 @@ use annulus_replication::coordinator::Coordinator;
 use annulus_replication::net::Connector;
 use annulus_replication::peers::{Caller, Handled, RequestHandler};
 use annulus_replication::storage::{
-    Change, DiskSpace, Engine, EngineError, Keyspace, MemoryEngine, Page, ScanRange,
+    DiskSpace, Engine, EngineError, Keyspace, MemoryEngine, Mutation, Page, ScanRange,
 };
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
@@ -79,7 +79,7 @@ impl Engine for BlockingEngine {
         self.memory.get(space, key)
     }
 
-    fn commit(&self, changes: &[Change]) -> Result<(), EngineError> {
+    fn commit(&self, changes: &[Mutation]) -> Result<(), EngineError> {
         drop(self.commits.lock());
         self.memory.commit(changes)
     }
@@ -210,7 +210,7 @@ impl TestNode {
 
     /// Waits until a commit has failed and its writes have been rolled back.
     async fn wait_for_rollback(&self) {
-        wait_until("a commit fails", || self.parts.replica.committer().failed_batches() > 0).await;
+        wait_until("a commit fails", || self.parts.replica.committer().failed_commits() > 0).await;
         tokio::time::timeout(TIMEOUT, self.parts.replica.committer().wait_for_rollbacks()).await.unwrap();
     }
 

@@ -276,7 +276,7 @@ async fn local_read_does_not_miss_a_write_that_only_other_replicas_stored() {
     let payload = Payload::Bytes(Bytes::from_static(b"new"));
     let write = Write { payload, expires_at_ms: None, causality: Causality::Overwrite };
     let written = tokio::spawn(async move { dispatcher.put(key.into(), write, Consistency::default()).await });
-    wait_until("the local commit fails", || node.parts.replica.committer().failed_batches() > 0).await;
+    wait_until("the local commit fails", || node.parts.replica.committer().failed_commits() > 0).await;
     // No replica has stored the write yet, so the checksums still match and the replica can get a lease again. Acquire it with
     // another key of the same slot, because `key` itself is not read under a lease while its write is in flight.
     acquire_lease(&node, format!("{{{key}}}neighbour").leak(), &requests).await;

@@ -34,7 +34,7 @@ async fn put(objects: &Objects, number: u64, value: &'static [u8]) -> Submitted 
 
 fn put_bypassing_cache(engine: &Arc<dyn Engine>, number: u64, value: &'static [u8]) {
     let value = Bytes::from_static(value);
-    engine.commit(&[Change::Put { space: Keyspace::Data, key: key(number), value }]).unwrap();
+    engine.commit(&[Mutation::Put { space: Keyspace::Data, key: key(number), value }]).unwrap();
 }
 
 #[tokio::test]
@@ -64,7 +64,7 @@ async fn absence_is_cached_until_the_key_is_written() {
     assert_eq!(objects.read(&key(1)).unwrap().unwrap().value, "one");
     // A failed commit may have been written anyway.
     assert!(objects.read(&key(2)).unwrap().is_none());
-    let changes = [Change::Put { space: Keyspace::Data, key: key(2), value: "two".into() }];
+    let changes = [Mutation::Put { space: Keyspace::Data, key: key(2), value: "two".into() }];
     engine.commit(&changes).unwrap();
     objects.overlay.committed(&changes, false);
     assert_eq!(objects.read(&key(2)).unwrap().unwrap().value, "two");

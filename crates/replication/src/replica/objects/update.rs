@@ -5,7 +5,7 @@
 use super::{Digest, HashedValue, Objects, Shard, in_one_allocation};
 use crate::replica::ObjectStats;
 use crate::replica::storage_key::TemporaryKey;
-use crate::storage::{Change, EngineError, Reservation, Submission, Submitted};
+use crate::storage::{EngineError, Mutation, Reservation, Submission, Submitted};
 use bytes::Bytes;
 use smallvec::SmallVec;
 
@@ -156,7 +156,7 @@ impl Objects {
         // `is_newest` recognizes this removal by the address of its key, so copy the key. Remove any pending entry before inserting,
         // because `insert` would keep that entry's key instead of the copy.
         let key = Bytes::copy_from_slice(key);
-        submission.changes.push(Change::Remove { space: self.overlay.space, key: key.clone() });
+        submission.changes.push(Mutation::Remove { space: self.overlay.space, key: key.clone() });
         shard.pending.remove(&key);
         shard.pending.insert(key, None);
         self.committer.submit_logged(submission, reservation)
@@ -187,7 +187,7 @@ impl Objects {
     }
 
     fn stage(&self, shard: &mut Shard, key: Bytes, hashed: HashedValue, submission: &mut Submission) {
-        submission.changes.push(Change::Put {
+        submission.changes.push(Mutation::Put {
             space: self.overlay.space,
             key: key.clone(),
             value: hashed.value.clone(),
@@ -199,7 +199,7 @@ impl Objects {
     /// treat the value as durable, although a failed commit could still roll it back.
     fn stage_again(&self, shard: &Shard, key: &[u8], submission: &mut Submission) {
         if let Some((key, Some(hashed))) = shard.pending.get_key_value(key) {
-            submission.changes.push(Change::Put {
+            submission.changes.push(Mutation::Put {
                 space: self.overlay.space,
                 key: key.clone(),
                 value: hashed.value.clone(),

@@ -1,7 +1,7 @@
-//! Delivers the outcome of a group commit. The *committer* writes the changes of many tasks to disk as one *batch*, and each of
-//! those tasks waits for the batch's outcome.
+//! Delivers the outcome of a group commit. The *committer* writes the changes of many tasks to disk as one *commit group*, and each of
+//! those tasks waits for the group's outcome.
 //!
-//! The tasks share one `Completion`. It takes one allocation per batch, whereas oneshot channels would take one per write.
+//! The tasks share one `Completion`. It takes one allocation per group, whereas oneshot channels would take one per write.
 
 use crate::storage::error::StorageError;
 use parking_lot::Mutex;
@@ -21,13 +21,13 @@ pub struct Submitted {
     waiter_index: Option<usize>,
 }
 
-/// A listener that receives the outcome of a batch, so that no task has to wait for it.
+/// A listener that receives the outcome of a group, so that no task has to wait for it.
 pub trait CommitListener: Send + Sync {
     /// Called once, when the changes are durable or their commit has failed. Must return quickly.
     fn on_outcome(self: Arc<Self>, outcome: Result<(), StorageError>);
 }
 
-/// The outcome of one batch, and the tasks and listeners that wait for it.
+/// The outcome of one group, and the tasks and listeners that wait for it.
 #[derive(Default)]
 pub(super) struct Completion {
     outcome: OnceLock<Result<(), StorageError>>,

@@ -1,7 +1,7 @@
 //! Group commit: many writes share one `fdatasync`.
 //!
-//! A single committer passes all queued changes to the engine as one batch. The next batch accumulates during the sync, so
-//! batches grow with the load, and a single write is not delayed. See DeWitt et al., "Implementation Techniques for Main Memory
+//! A single committer passes all queued changes to the engine as one *commit group*. The next group accumulates during the sync, so
+//! groups grow with the load, and a single write is not delayed. See DeWitt et al., "Implementation Techniques for Main Memory
 //! Database Systems" (1984).
 
 mod completion;
@@ -17,11 +17,11 @@ use super::key_log::KeyLog;
 use super::latency::Latency;
 use super::stats::StorageStats;
 use super::summary_log::SummaryLog;
-use annulus_engine::{Change, Engine};
+use annulus_engine::{Engine, Mutation};
 use annulus_store::config::Limits;
 use completion::Completion;
 use parking_lot::{Mutex, MutexGuard};
-use queue::{Batch, Permits, Queue};
+use queue::{CommitGroup, Permits, Queue};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
@@ -35,7 +35,7 @@ use worker::Worker;
 const MAINTENANCE_WRITES_MAX: usize = 4096;
 /// Maximum time that a [deferred](Reservation::deferred) write waits to share a commit with another write.
 const DEFERRAL_MAX: Duration = Duration::from_millis(5);
-/// Interval between checks whether all failed batches have been rolled back.
+/// Interval between checks whether all failed groups have been rolled back.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The commit queue in front of a storage engine. Clones share the queue. When the last clone is dropped, the committer commits
@@ -53,7 +53,7 @@ struct StopOnDrop {
 /// Wakes the worker when it is dropped, which also happens if its task is cancelled.
 struct WakeOnDrop(Arc<Shared>);
 
-/// The state that a [`Committer`] shares with its `Worker`, which commits the batches.
+/// The state that a [`Committer`] shares with its `Worker`, which commits the groups.
 struct Shared {
     queue: Mutex<Queue>,
     /// Wakes the worker.
@@ -66,10 +66,10 @@ struct Shared {
     guard: DiskGuard,
     /// The fatal error after which the engine rejects all writes, if one has occurred.
     broken: OnceLock<StorageError>,
-    /// Number of failed batches. Writes are visible in memory before they are committed, so the `on_committed` callback must *roll
-    /// back* a failed batch by discarding its values. This counter is incremented before the rollback.
+    /// Number of failed groups. Writes are visible in memory before they are committed, so the `on_committed` callback must *roll
+    /// back* a failed group by discarding its values. This counter is incremented before the rollback.
     failed: AtomicU64,
-    /// Catches up with `failed` once all failed batches have been rolled back.
+    /// Catches up with `failed` once all failed groups have been rolled back.
     rolled_back: AtomicU64,
     summary_log: SummaryLog,
     key_log: KeyLog,
@@ -99,7 +99,7 @@ impl Reservation {
 impl Committer {
     /// Starts a committer on its own thread.
     ///
-    /// `on_committed` receives all queued changes in order, one batch at a time. It is called after the batch has been
+    /// `on_committed` receives all queued changes in order, one group at a time. It is called after the group has been
     /// committed or has failed, and before waiting tasks are notified. It runs on the committer's thread and must return quickly.
     /// It may take the locks that callers hold while they submit changes.
     ///
@@ -108,7 +108,7 @@ impl Committer {
     pub fn start(
         engine: Arc<dyn Engine>,
         limits: &Limits,
-        on_committed: impl Fn(&[Change], &Result<(), StorageError>) + Send + 'static,
+        on_committed: impl Fn(&[Mutation], &Result<(), StorageError>) + Send + 'static,
     ) -> std::io::Result<Self> {
         let shared = Arc::new(Shared::new(engine.clone(), limits));
         let runtime = Handle::try_current().ok();
@@ -131,7 +131,7 @@ impl Committer {
         engine: Arc<dyn Engine>,
         limits: &Limits,
         commit_time: Duration,
-        on_committed: impl Fn(&[Change], &Result<(), StorageError>) + Send + 'static,
+        on_committed: impl Fn(&[Mutation], &Result<(), StorageError>) + Send + 'static,
     ) -> Self {
         let shared = Arc::new(Shared::new(engine.clone(), limits));
         let worker = Worker { shared: shared.clone(), engine: engine.clone(), on_committed, runtime: None };
@@ -176,7 +176,7 @@ impl Committer {
 
     /// Queues changes to be committed atomically. Never blocks. Returns a future that resolves when they are durable or
     /// have failed. Their position in the queue is fixed by this call, even if the future is never polled.
-    pub fn submit(&self, changes: impl IntoIterator<Item = Change>, reservation: Reservation) -> Submitted {
+    pub fn submit(&self, changes: impl IntoIterator<Item = Mutation>, reservation: Reservation) -> Submitted {
         self.submit_logged(
             Submission { changes: changes.into_iter().collect(), ..Submission::default() },
             reservation,
@@ -204,7 +204,7 @@ impl Committer {
     /// Returns a future that resolves when all changes submitted so far are durable or have failed.
     ///
     /// # Errors
-    /// Fails if the batch that contains the barrier fails, or if the committer has stopped.
+    /// Fails if the group that contains the barrier fails, or if the committer has stopped.
     #[must_use]
     pub fn barrier(&self) -> Submitted {
         self.push(Submission::default(), Permits { is_urgent: true, ..Permits::default() })
@@ -255,14 +255,14 @@ impl Committer {
         shared.broken.get().is_some()
     }
 
-    /// Returns the number of failed batches. Each is counted before it is rolled back.
+    /// Returns the number of failed groups. Each is counted before it is rolled back.
     #[must_use]
-    pub fn failed_batches(&self) -> u64 {
+    pub fn failed_commits(&self) -> u64 {
         self.0.shared.failed.load(Ordering::Acquire)
     }
 
-    /// Waits until all failed batches have been rolled back, and returns their number. To validate a read, call this before it
-    /// and `failed_batches` after it. If the number has grown, the value that was read may have been rolled back.
+    /// Waits until all failed groups have been rolled back, and returns their number. To validate a read, call this before it
+    /// and `failed_commits` after it. If the number has grown, the value that was read may have been rolled back.
     pub async fn wait_for_rollbacks(&self) -> u64 {
         loop {
             if let Some(rolled_back) = self.finished_rollbacks() {
@@ -275,7 +275,7 @@ impl Committer {
     /// Like [`Self::wait_for_rollbacks`], but returns `None` instead of waiting.
     pub(crate) fn finished_rollbacks(&self) -> Option<u64> {
         Some(self.0.shared.rolled_back.load(Ordering::Acquire))
-            .filter(|&rolled_back| rolled_back == self.failed_batches())
+            .filter(|&rolled_back| rolled_back == self.failed_commits())
     }
 
     /// Returns whether the disk is believed to have space for new data. Costs one atomic load unless the disk is full.
@@ -309,7 +309,7 @@ impl Committer {
         shared.bytes_max.saturating_sub(shared.byte_permits.available_permits())
     }
 
-    /// Whether writes arrive faster than the disk commits them. A slow sync alone causes no backlog, because batches grow.
+    /// Whether writes arrive faster than the disk commits them. A slow sync alone causes no backlog, because groups grow.
     pub(crate) fn has_backlog(&self) -> bool {
         self.0.shared.queue.lock().has_backlog() || self.queued_bytes() > self.0.shared.bytes_max / 2
     }
@@ -394,7 +394,7 @@ impl Shared {
         self.broken.get().cloned().unwrap_or(StorageError::Closed)
     }
 
-    /// Records that all batches that have failed so far are rolled back.
+    /// Records that all groups that have failed so far are rolled back.
     fn mark_all_rolled_back(&self) {
         self.rolled_back.store(self.failed.load(Ordering::Acquire), Ordering::Release);
     }
@@ -411,7 +411,7 @@ impl Shared {
         self.has_work.notify_one();
     }
 
-    /// Wakes the worker if it is idle and a batch is ready to be committed. The runtime first runs its ready tasks, so that the
+    /// Wakes the worker if it is idle and a group is ready to be committed. The runtime first runs its ready tasks, so that the
     /// writes of a pipeline, an `MSET` or a frame from a peer share one sync. Otherwise all but the first would wait for two.
     fn wake_if_due(self: &Arc<Self>, mut queue: MutexGuard<'_, Queue>) {
         let must_wake = queue.is_due() && std::mem::replace(&mut queue.idle, false);
@@ -436,8 +436,8 @@ impl Shared {
         self.wake_if_due(queue);
     }
 
-    /// Waits for the next batch. Returns `None` once the queue is closed and empty.
-    async fn next_batch(&self) -> Option<Batch> {
+    /// Waits for the next group. Returns `None` once the queue is closed and empty.
+    async fn next_group(&self) -> Option<CommitGroup> {
         while self.queue.lock().is_idle() {
             self.has_work.notified().await;
         }

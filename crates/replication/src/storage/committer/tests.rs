@@ -1,5 +1,5 @@
 //! Tests of group commit. A writer reserves queue capacity, submits its changes, and awaits the returned `Submitted`. The committer
-//! passes queued changes to the engine in *batches*, each of which is one commit and one sync.
+//! passes queued changes to the engine in *commit groups*, each of which is one commit and one sync.
 
 use super::*;
 use crate::storage::{DiskSpace, Keyspace, MemoryEngine};
@@ -14,7 +14,7 @@ struct Gated {
     memory: MemoryEngine,
     permits: Mutex<mpsc::Receiver<()>>,
     /// The number of changes in each commit that has started.
-    batch_sizes: Mutex<Vec<usize>>,
+    group_sizes: Mutex<Vec<usize>>,
 }
 
 impl Engine for Gated {
@@ -22,8 +22,8 @@ impl Engine for Gated {
         self.memory.get(space, key)
     }
 
-    fn commit(&self, changes: &[Change]) -> Result<(), crate::storage::EngineError> {
-        self.batch_sizes.lock().push(changes.len());
+    fn commit(&self, changes: &[Mutation]) -> Result<(), crate::storage::EngineError> {
+        self.group_sizes.lock().push(changes.len());
         self.permits.lock().recv().unwrap();
         self.memory.commit(changes)
     }
@@ -51,12 +51,12 @@ impl Engine for Gated {
 fn gated() -> (Arc<Gated>, mpsc::Sender<()>) {
     let (permit, permits) = mpsc::channel();
     let memory = MemoryEngine::new();
-    (Arc::new(Gated { memory, permits: Mutex::new(permits), batch_sizes: Mutex::default() }), permit)
+    (Arc::new(Gated { memory, permits: Mutex::new(permits), group_sizes: Mutex::default() }), permit)
 }
 
-fn put(key: &str, value: &str) -> Change {
+fn put(key: &str, value: &str) -> Mutation {
     let (key, value) = (Bytes::copy_from_slice(key.as_bytes()), Bytes::copy_from_slice(value.as_bytes()));
-    Change::Put { space: Keyspace::Data, key, value }
+    Mutation::Put { space: Keyspace::Data, key, value }
 }
 
 fn is_pending(submitted: &mut Submitted) -> bool {
@@ -64,15 +64,15 @@ fn is_pending(submitted: &mut Submitted) -> bool {
     std::pin::Pin::new(submitted).poll(&mut context) == Poll::Pending
 }
 
-/// Waits until the committer has started `batches` batches.
-async fn wait_for_batches(engine: &Gated, batches: usize) {
-    while engine.batch_sizes.lock().len() < batches {
+/// Waits until the committer has started `groups` groups.
+async fn wait_for_groups(engine: &Gated, groups: usize) {
+    while engine.group_sizes.lock().len() < groups {
         tokio::task::yield_now().await;
     }
 }
 
 /// Queues a change. Awaiting the returned `Submitted` then waits for the commit, hence `.await.await` in the tests.
-async fn submit(committer: &Committer, change: Change) -> Submitted {
+async fn submit(committer: &Committer, change: Mutation) -> Submitted {
     let reservation = committer.reserve(change.len_bytes()).await.unwrap();
     committer.submit([change], reservation)
 }
@@ -91,19 +91,19 @@ async fn changes_that_a_task_submits_without_yielding_share_one_sync() {
         std::thread::sleep(Duration::from_millis(20));
     }
     committer.barrier().await.unwrap();
-    assert_eq!(*engine.batch_sizes.lock(), [3]);
+    assert_eq!(*engine.group_sizes.lock(), [3]);
 }
 
 #[tokio::test]
-async fn changes_submitted_during_a_sync_form_one_batch_in_order() {
+async fn changes_submitted_during_a_sync_form_one_group_in_order() {
     let (engine, permit) = gated();
     let (sender, receiver) = mpsc::channel();
-    let on_committed = move |changes: &[Change], outcome: &Result<(), StorageError>| {
+    let on_committed = move |changes: &[Mutation], outcome: &Result<(), StorageError>| {
         sender.send((changes.len(), outcome.is_ok())).unwrap();
     };
     let committer = Committer::start(engine.clone(), &Limits::default(), on_committed).unwrap();
     let mut first = submit(&committer, put("a", "0")).await;
-    wait_for_batches(&engine, 1).await;
+    wait_for_groups(&engine, 1).await;
     let mut later = Vec::new();
     for number in 1..=100 {
         later.push(submit(&committer, put("a", &number.to_string())).await);
@@ -117,14 +117,14 @@ async fn changes_submitted_during_a_sync_form_one_batch_in_order() {
     for submitted in later {
         submitted.await.unwrap();
     }
-    assert_eq!(*engine.batch_sizes.lock(), [1, 100]);
+    assert_eq!(*engine.group_sizes.lock(), [1, 100]);
     assert_eq!(engine.get(Keyspace::Data, b"a").unwrap().unwrap(), "100");
     assert_eq!(committer.stats().changes.get(), 101);
     committer.close().await;
 }
 
 #[tokio::test]
-async fn listener_is_called_after_its_batch_or_immediately_if_already_complete() {
+async fn listener_is_called_after_its_group_or_immediately_if_already_complete() {
     struct Recorder(tokio::sync::mpsc::UnboundedSender<Result<(), StorageError>>);
     impl CommitListener for Recorder {
         fn on_outcome(self: Arc<Self>, outcome: Result<(), StorageError>) {
@@ -150,12 +150,12 @@ async fn listener_is_called_after_its_batch_or_immediately_if_already_complete()
 }
 
 #[tokio::test]
-async fn batch_size_is_bounded_and_barrier_waits_for_all_earlier_batches() {
+async fn group_size_is_bounded_and_barrier_waits_for_all_earlier_groups() {
     let (engine, permit) = gated();
     let committer = Committer::start(engine.clone(), &Limits::default(), |_, _| {}).unwrap();
-    let changes = queue::BATCH_CHANGES_MAX * 2 + 10;
+    let changes = queue::GROUP_CHANGES_MAX * 2 + 10;
     let first = submit(&committer, put("first", "")).await;
-    wait_for_batches(&engine, 1).await;
+    wait_for_groups(&engine, 1).await;
     for number in 0..changes {
         drop(submit(&committer, put(&format!("{number:05}"), "")).await);
     }
@@ -165,12 +165,12 @@ async fn batch_size_is_bounded_and_barrier_waits_for_all_earlier_batches() {
         permit.send(()).unwrap();
     }
     first.await.unwrap();
-    wait_for_batches(&engine, 4).await;
+    wait_for_groups(&engine, 4).await;
     assert!(is_pending(&mut barrier));
     permit.send(()).unwrap();
     barrier.await.unwrap();
     assert_eq!(engine.memory.len(Keyspace::Data), changes + 1);
-    assert_eq!(*engine.batch_sizes.lock(), [1, queue::BATCH_CHANGES_MAX, queue::BATCH_CHANGES_MAX, 10]);
+    assert_eq!(*engine.group_sizes.lock(), [1, queue::GROUP_CHANGES_MAX, queue::GROUP_CHANGES_MAX, 10]);
 }
 
 #[tokio::test]
@@ -206,7 +206,7 @@ async fn failed_commit_fails_queued_changes_but_not_later_ones() {
     let failed = Arc::new(Mutex::new(Vec::new()));
     let on_committed = {
         let failed = failed.clone();
-        move |changes: &[Change], outcome: &Result<(), StorageError>| {
+        move |changes: &[Mutation], outcome: &Result<(), StorageError>| {
             if outcome.is_err() {
                 failed.lock().extend(changes.iter().map(|change| change.key().clone()));
             }
@@ -215,7 +215,7 @@ async fn failed_commit_fails_queued_changes_but_not_later_ones() {
     let committer = Committer::start(engine.clone(), &Limits::default(), on_committed).unwrap();
     engine.memory.fail_commits(1);
     let first = submit(&committer, put("a", "1")).await;
-    wait_for_batches(&engine, 1).await;
+    wait_for_groups(&engine, 1).await;
     let behind = submit(&committer, put("b", "built on a")).await;
     permit.send(()).unwrap();
     assert!(matches!(first.await, Err(StorageError::CommitFailed(_))));
@@ -257,7 +257,7 @@ async fn full_disk_rejects_data_but_accepts_removals_and_recovers_automatically(
     assert!(committer.is_disk_full() && !committer.is_broken());
     assert_eq!(committer.stats().refused.get(), 2, "the alert for a full disk depends on this count");
     assert_eq!(engine.get(Keyspace::Data, b"a").unwrap().unwrap(), "1", "reads still succeed");
-    let remove = || Change::Remove { space: Keyspace::Data, key: Bytes::from_static(b"a") };
+    let remove = || Mutation::Remove { space: Keyspace::Data, key: Bytes::from_static(b"a") };
     let maintenance = committer.reserve_maintenance().await;
     committer.submit([remove()], maintenance).await.unwrap();
     // Even removals are rejected once less than a quarter of the disk reserve is free.
@@ -296,7 +296,7 @@ async fn invalid_key_length_fails_only_its_own_submission() {
     let (engine, permit) = gated();
     let committer = Committer::start(engine.clone(), &Limits::default(), |_, _| {}).unwrap();
     let first = submit(&committer, put("a", "")).await;
-    wait_for_batches(&engine, 1).await;
+    wait_for_groups(&engine, 1).await;
     let good = submit(&committer, put("b", "")).await;
     let long = submit(&committer, put(&"k".repeat(65_536), "")).await;
     let empty = submit(&committer, put("", "")).await;
@@ -315,7 +315,7 @@ async fn close_commits_queued_changes_and_rejects_new_ones() {
     let (engine, permit) = gated();
     let committer = Committer::start(engine.clone(), &Limits::default(), |_, _| {}).unwrap();
     let first = submit(&committer, put("a", "")).await;
-    wait_for_batches(&engine, 1).await;
+    wait_for_groups(&engine, 1).await;
     let second = submit(&committer, put("b", "")).await;
     let reservation = committer.reserve(1).await.unwrap();
     (0..2).for_each(|_| permit.send(()).unwrap());
@@ -327,7 +327,7 @@ async fn close_commits_queued_changes_and_rejects_new_ones() {
 }
 
 #[tokio::test]
-async fn inline_committer_simulates_commit_time_and_batches_changes() {
+async fn inline_committer_simulates_commit_time_and_groups_changes() {
     let engine = Arc::new(MemoryEngine::new());
     let commit_time = Duration::from_millis(20);
     let committer = Committer::inline(engine.clone(), &Limits::default(), commit_time, |_, _| {});
@@ -360,5 +360,5 @@ async fn deferred_write_shares_the_next_commit_or_commits_after_a_delay() {
     submit(&committer, put("b", "1")).await.await.unwrap();
     assert!(!is_pending(&mut deferred));
     defer("c").await.await.unwrap();
-    assert_eq!(*engine.batch_sizes.lock(), [2, 1]);
+    assert_eq!(*engine.group_sizes.lock(), [2, 1]);
 }
