@@ -2,11 +2,13 @@
 
 use tracing_subscriber::filter::{ParseError, Targets};
 
-/// Prefixes of the targets in version 0.7.0, each with the prefix that it also selects.
+/// Prefixes of the targets in earlier versions, each with the prefix that it also selects. Later entries also apply to those.
 const ALIASES: &[(&str, &str)] = &[
     ("annulus_node", "annulus_replication"),
     ("annulus_node::", "annulus_node::subcommands::"),
     ("annulus_node::tombstones", "annulus_node::reclamation"),
+    ("annulus_replication::coordinator", "annulus_replication::transactions"),
+    ("annulus_replication::coordinator::slot", "annulus_replication::transactions"),
 ];
 
 /// Parses a filter such as `info,annulus_node::peers=debug`. A target that the filter names overrides an alias for that target.
@@ -14,12 +16,16 @@ const ALIASES: &[(&str, &str)] = &[
 /// # Errors
 /// Fails if the filter is malformed.
 pub fn parse(filter: &str) -> Result<Targets, ParseError> {
-    let named: Targets = filter.parse()?;
-    let aliases = named.iter().flat_map(|(target, level)| {
-        ALIASES.iter().filter_map(move |(old, new)| Some((format!("{new}{}", target.strip_prefix(old)?), level)))
-    });
-    let aliases = aliases.filter(|(alias, _)| named.iter().all(|(target, _)| target != alias));
-    Ok(named.clone().with_targets(aliases))
+    let mut targets: Targets = filter.parse()?;
+    for (old, new) in ALIASES {
+        let aliases = targets
+            .iter()
+            .filter_map(|(target, level)| Some((format!("{new}{}", target.strip_prefix(old)?), level)));
+        let aliases: Vec<_> =
+            aliases.filter(|(alias, _)| targets.iter().all(|(target, _)| target != alias)).collect();
+        targets = targets.with_targets(aliases);
+    }
+    Ok(targets)
 }
 
 #[cfg(test)]
@@ -38,6 +44,8 @@ mod tests {
             ("annulus_node=debug,annulus_replication=info", "annulus_replication::peers", false),
             ("annulus_node::tombstones=debug", "annulus_node::reclamation::evict", true),
             ("annulus_node::dev=debug", "annulus_node::subcommands::dev::supervisor", true),
+            ("annulus_node::coordinator::slot=debug", "annulus_replication::transactions::undecided", true),
+            ("annulus_replication::coordinator=debug", "annulus_replication::transactions::undecided", true),
         ] {
             assert_eq!(
                 parse(filter).unwrap().would_enable(target, &Level::DEBUG),

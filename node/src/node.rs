@@ -17,7 +17,7 @@ use annulus_redis::Acl;
 use annulus_redis::broker::Broker;
 use annulus_redis::clients::metrics::FrontEndMetrics;
 use annulus_replication::clock::SystemClock;
-use annulus_replication::coordinator::{self, Coordinator};
+use annulus_replication::coordinator::Coordinator;
 use annulus_replication::fault_injection;
 use annulus_replication::net::{self, Connector, Incoming};
 use annulus_replication::peers::{
@@ -28,6 +28,7 @@ use annulus_replication::ring_state::RingState;
 use annulus_replication::storage::{ActorIds, Committer, DiskMetrics, Engine, EngineError, Keyspace};
 use annulus_replication::sync::{AntiEntropy, Handover, HintedHandoff, PartitionCopier, Puller, Snapshots};
 use annulus_replication::tls::Tls;
+use annulus_replication::transactions::recover_pending_transactions;
 use futures::future::BoxFuture;
 use futures::{FutureExt, TryStreamExt};
 use prometheus_client::metrics::family::Family;
@@ -294,7 +295,7 @@ fn start_background(dispatcher: &Arc<Dispatcher>, stop: &CancellationToken) -> J
     start(Handover::new(puller.clone()).run());
     start(collector.clone().run().boxed());
     start(HintedHandoff::new(limits.hint_delivery_interval, puller.clone()).run());
-    start(coordinator::recover_pending_transactions(dispatcher.parts.coordinator.transactions.clone()));
+    start(recover_pending_transactions(dispatcher.parts.coordinator.transactions.clone()));
     start(dispatcher.keyspace_events.clone().publish_removed_keys(dispatcher.clone()).boxed());
     start(dispatcher.keyspace_events.clone().announce_periodically(dispatcher.clone()).boxed());
     start(dispatcher.pubsub.clone().watch_members().boxed());

@@ -123,7 +123,19 @@ fn modules_depend_only_on_lower_layers() -> anyhow::Result<()> {
     let crates: [(&str, &[&str]); 3] = [
         (
             "../crates/replication/src",
-            &["clock", "net", "storage", "tls", "ring_state", "replica", "peers", "sync", "coordinator"],
+            &[
+                "clock",
+                "net",
+                "storage",
+                "tls",
+                "ring_state",
+                "replica",
+                "peers",
+                "sync",
+                "quorum",
+                "transactions",
+                "coordinator",
+            ],
         ),
         ("../node/src", &["reclamation", "parts", "services", "server", "control", "dispatcher", "node"]),
         (

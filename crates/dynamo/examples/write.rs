@@ -1,7 +1,7 @@
 //! Walks through one write with the `CASPaxos` protocol of `dynamo::transaction`: a leader and three in-memory replicas.
 //!
 //! The leader takes over with a prepare round, reads the key, and proposes a *batch*: the writes that one Paxos round decides.
-//! A key's `Object` is its value with a version vector. In a real node, `crates/replication/src/coordinator/slot/` sends the messages and
+//! A key's `Object` is its value with a version vector. In a real node, `crates/replication/src/transactions/` sends the messages and
 //! `crates/replication/src/replica/transaction.rs` responds to them.
 //!
 //! `cargo run -p dynamo --example write`

@@ -1,7 +1,8 @@
 //! The replicated store of an Annulus node. It depends on no front end: the programs of transactions are opaque to it.
 //!
-//! The [`coordinator`] executes each request on the key's replicas: locally through [`replica`], and on other nodes through
-//! [`peers`], which connects with [`net`] and [`tls`]. A replica keeps its data in [`storage`], and takes its time from [`clock`].
+//! The [`coordinator`] executes plain reads and writes, and [`transactions`] atomic ones. Both reach a key's replicas through
+//! [`quorum`]: the local one is the [`replica`], and the others are [`peers`], connected with [`net`] and [`tls`]. A replica keeps its
+//! data in [`storage`], and takes its time from [`clock`].
 //!
 //! [`ring_state`] holds the current ring, which assigns partitions to nodes. [`sync`] moves data to the assigned nodes, and repairs
 //! replicas.
@@ -11,9 +12,11 @@ pub mod coordinator;
 pub mod fault_injection;
 pub mod net;
 pub mod peers;
+pub mod quorum;
 pub mod replica;
 pub mod ring_state;
 pub mod storage;
 pub mod sync;
 pub mod ticker;
 pub mod tls;
+pub mod transactions;

@@ -152,7 +152,7 @@ impl KeyValue for Dispatcher {
     }
 
     async fn run_on_snapshot(&self, program: &Bytes, snapshot: Snapshot) -> Result<ProgramOutcome, RequestError> {
-        self.coordinator.transactions.run_on_snapshot(program, snapshot).await
+        self.coordinator.transactions.programs.run_on_snapshot(program, snapshot).await
     }
 
     async fn transact(
@@ -170,7 +170,7 @@ impl KeyValue for Dispatcher {
         program: Bytes,
         options: Consistency,
     ) -> Result<Bytes, RequestError> {
-        match self.coordinator.cluster.with_timeout(self.coordinator.run_without_locks(&keys, &program)).await? {
+        match self.coordinator.quorum.with_timeout(self.coordinator.run_without_locks(&keys, &program)).await? {
             Some(reply) => Ok(reply),
             // The program needs locks, for example because it writes, or because its keys changed while it read them.
             None => self.transact(keys, program, options).await,
@@ -272,7 +272,7 @@ impl KeyValue for Dispatcher {
     }
 
     async fn key_count(&self, database: Database, options: Consistency) -> Result<Option<u64>, RequestError> {
-        self.coordinator.cluster.with_timeout(self.key_counter.count_keys(database, options)).await
+        self.coordinator.quorum.with_timeout(self.key_counter.count_keys(database, options)).await
     }
 
     fn ring(&self) -> Option<Arc<RingView>> {

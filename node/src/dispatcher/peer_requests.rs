@@ -26,16 +26,16 @@ impl RequestHandler for Dispatcher {
         };
         // `placement_epoch` is the version of the key's replica list that the sender used.
         let Request { key, placement_epoch, supports_lease_holders, operation, .. } = request;
-        let coordinator @ Coordinator { cluster, transactions } = &self.coordinator;
-        if let Err(error) = cluster.check_key(&key) {
+        let coordinator @ Coordinator { quorum, transactions } = &self.coordinator;
+        if let Err(error) = quorum.check_key(&key) {
             return Box::pin(std::future::ready(Handled::Done(invalid_request(error))));
         }
         // The frequent requests have futures of their own, which are smaller than that of `execute`.
         match operation {
             Some(Operation::Store(object)) => {
-                cluster.clone().handle_store(ring, Item { key, placement_epoch, object }, supports_lease_holders)
+                quorum.clone().handle_store(ring, Item { key, placement_epoch, object }, supports_lease_holders)
             }
-            Some(Operation::StoreAll(stores)) => cluster.clone().handle_store_all(ring, stores),
+            Some(Operation::StoreAll(stores)) => quorum.clone().handle_store_all(ring, stores),
             Some(Operation::Coordinate(message)) => coordinator.clone().handle_coordinate(ring, key, message),
             Some(Operation::Paxos(paxos)) => transactions.clone().handle_paxos(paxos, placement_epoch),
             Some(Operation::Transact(message)) => transactions.clone().handle_transact(ring, message, caller),
@@ -57,7 +57,7 @@ impl RequestHandler for Dispatcher {
             Err(_) if fault_injection::is_enabled("failed-commit-acknowledged") => {
                 reply::Result::Stored(Stored::default())
             }
-            Err(error) => self.coordinator.cluster.error_reply(error.into()),
+            Err(error) => self.coordinator.quorum.error_reply(error.into()),
         }
     }
 }
@@ -107,19 +107,19 @@ impl Dispatcher {
         operation: Option<Operation>,
         caller: Caller,
     ) -> Result<Handled, reply::Result> {
-        let coordinator @ Coordinator { cluster, transactions } = &self.coordinator;
+        let coordinator @ Coordinator { quorum, transactions } = &self.coordinator;
         let (token, replica) = (ring.view.token(&key), &self.parts.replica);
         // Long-running operations are boxed to keep this future small.
         let response = match operation {
             Some(Operation::RevokeLeases(_)) => {
-                Box::pin(cluster.revoke_leases(token.slot(), /* exempt_holder */ None)).await;
+                Box::pin(quorum.revoke_leases(token.slot(), /* exempt_holder */ None)).await;
                 Ok(reply::Result::Stored(Stored::default()))
             }
             Some(Operation::DropLease(slot)) => {
                 u16::try_from(slot).into_iter().for_each(|slot| replica.read_leases.drop_slot(slot));
                 Ok(reply::Result::Stored(Stored::default()))
             }
-            Some(Operation::GrantLease(lease)) => Ok(reply::Result::Lease(cluster.grant_lease(&lease).await)),
+            Some(Operation::GrantLease(lease)) => Ok(reply::Result::Lease(quorum.grant_lease(&lease).await)),
             Some(Operation::Hint(hint)) => {
                 return coordinator.handle_hint(ring, &key, placement_epoch, hint).await;
             }

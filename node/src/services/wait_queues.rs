@@ -12,10 +12,11 @@ use annulus_proto::uuid_bytes;
 use annulus_proto::v1::{Stored, Wait, reply, request::Operation, wait};
 use annulus_redis::available_items;
 use annulus_redis::store::{AwaitedKey, WaitPosition};
-use annulus_replication::coordinator::{Transactions, preference_list};
 use annulus_replication::peers::Peers;
+use annulus_replication::quorum::{QuorumClient, preference_list};
 use annulus_replication::replica::Replica;
 use annulus_replication::ring_state::RingState;
+use annulus_replication::transactions::leader_while_disk_full;
 use bytes::Bytes;
 use dynamo::object::Object;
 use dynamo::preference::MemberIndex;
@@ -35,7 +36,7 @@ pub(crate) struct WaitQueues {
     ring: Arc<RingState>,
     replica: Arc<Replica>,
     peers: Arc<Peers>,
-    transactions: Arc<Transactions>,
+    quorum: Arc<QuorumClient>,
 }
 
 impl WaitQueues {
@@ -44,7 +45,7 @@ impl WaitQueues {
             ring: parts.ring.clone(),
             replica: parts.replica.clone(),
             peers: parts.peers.clone(),
-            transactions: parts.coordinator.transactions.clone(),
+            quorum: parts.coordinator.quorum.clone(),
         }
     }
 
@@ -152,8 +153,8 @@ impl WaitQueues {
     /// forwarded.
     fn forward_if_disk_full(&self, awaited: &AwaitedKey, wait: &Wait) -> bool {
         let installed = self.ring.load().filter(|_| !awaited.is_slot_lock());
-        let next = installed
-            .and_then(|installed| self.transactions.leader_while_disk_full(&installed, slot(&awaited.key)));
+        let next =
+            installed.and_then(|installed| leader_while_disk_full(&self.quorum, &installed, slot(&awaited.key)));
         let next =
             next.and_then(|next| self.peers.by_index(next)).filter(|next| next.hello().supports_wait_queues);
         let AwaitedKey { key, condition } = awaited.clone();

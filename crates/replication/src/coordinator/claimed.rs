@@ -6,11 +6,11 @@
 //! A coordinator that has not learned of the claim yet stores the write as usual. The replicas that have the claim report it. The write
 //! is then acknowledged only after the transactions that may have missed it have finished.
 
-use super::attempt::{AttemptError, forward_timeout};
-use super::get::decode_error;
 use super::put::WriteAttempt;
-use super::slot::Transaction;
-use super::{Consistency, RequestError, Written};
+use crate::quorum::attempt::{AttemptError, forward_timeout};
+use crate::quorum::codec::decode_error;
+use crate::transactions::Transaction;
+use annulus_store::{Consistency, RequestError, Written};
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
 use dynamo::object::{Change, Condition, Context, Expiry, Outcome, Payload, strip_marker};
@@ -35,7 +35,7 @@ impl WriteAttempt<'_> {
         let expiry = Expiry::At(write.expires_at_ms);
         let change = Change::Replace { bytes, expiry, only: Condition::Always, read: false };
         let (keys, transaction) = ([key.clone()], Transaction::change(change, options));
-        let transaction = coordinator.cluster.retry_on_new_ring(|| async {
+        let transaction = coordinator.quorum.retry_on_new_ring(|| async {
             match coordinator.transactions.try_transaction(&keys, &transaction, Some(timestamps)).await {
                 // Leave this retry loop, so that the whole write restarts.
                 Err(AttemptError::TimestampRejected(latest)) => Ok(Err(latest)),
@@ -63,7 +63,7 @@ impl WriteAttempt<'_> {
     pub(super) async fn wait_for_transactions(&self) -> Result<(), AttemptError> {
         let Self { coordinator, key, .. } = *self;
         let empty = Transaction::program(Bytes::new(), Consistency::default());
-        let finished = coordinator.cluster.retry_on_new_ring(|| async {
+        let finished = coordinator.quorum.retry_on_new_ring(|| async {
             match coordinator.transactions.run_transaction(vec![key.clone()], empty.clone()).await {
                 Err(RequestError::Uncertain(_)) => Err(AttemptError::Retry),
                 finished => Ok(finished?),
@@ -75,7 +75,7 @@ impl WriteAttempt<'_> {
 
     /// Returns the replicas of a key that appear to be up, in the order of the preference list.
     pub(super) fn replicas_up(&self) -> impl Iterator<Item = MemberIndex> {
-        let is_up = |member: &MemberIndex| self.coordinator.cluster.peers.is_up(self.installed, *member);
+        let is_up = |member: &MemberIndex| self.coordinator.quorum.peers.is_up(self.installed, *member);
         self.installed.placement(self.token).preference.iter().copied().filter(is_up)
     }
 
@@ -89,14 +89,14 @@ impl WriteAttempt<'_> {
         let majority_is_down = async {
             let majority = installed.placement(token).preference.len() / 2 + 1;
             // Give replicas time to reconnect, but finish before a node that has forwarded the write tries another replica.
-            sleep(forward_timeout(&coordinator.cluster.limits) * 3 / 4).await;
+            sleep(forward_timeout(&coordinator.quorum.limits) * 3 / 4).await;
             while self.replicas_up().count() >= majority {
                 sleep(CHECK_INTERVAL).await;
             }
         };
         tokio::select! {
             biased;
-            result = coordinator.cluster.with_timeout(transaction) => match result {
+            result = coordinator.quorum.with_timeout(transaction) => match result {
                 // The leader has found too few replicas.
                 Err(RequestError::Unavailable { .. }) if is_sloppy => Ok(None),
                 result => result.map(Some),

@@ -9,12 +9,12 @@
 //!
 //! If a long transaction holds the lock, the deletion becomes a transaction too, and waits in the slot's queue.
 
-use super::attempt::AttemptError;
-use super::get::decode_object;
 use super::put::WriteAttempt;
-use super::timestamps::BACKDATING_MS;
-use super::{Consistency, Written};
+use crate::quorum::attempt::AttemptError;
+use crate::quorum::codec::decode_object;
+use crate::quorum::timestamps::BACKDATING_MS;
 use crate::replica::{PROPOSAL_AGE_MAX_MS, ReplicaError};
+use annulus_store::{Consistency, Written};
 use dynamo::hlc::Hlc;
 use dynamo::object::{Context, Object};
 use dynamo::timestamping::TimestampMode;
@@ -48,7 +48,7 @@ impl WriteAttempt<'_> {
     /// Coordinates a deletion as the first reachable replica of its key. If it declines, nothing was written.
     pub(super) async fn delete(&self) -> Result<StepResult, AttemptError> {
         let Self { coordinator, key, timestamps, .. } = *self;
-        let (replica, mode) = (&coordinator.cluster.replica, timestamps.local_mode());
+        let (replica, mode) = (&coordinator.quorum.replica, timestamps.local_mode());
         let not_found =
             |timestamp| StepResult::Written(Written { timestamp, context: Context::default(), existed: false });
         for _ in 0..ATTEMPTS_MAX {
@@ -87,7 +87,7 @@ impl WriteAttempt<'_> {
     /// Finds out whether a key exists. If only other replicas have its value, stores that value locally.
     async fn look_up(&self, mode: TimestampMode) -> Result<Lookup, AttemptError> {
         let Self { coordinator, installed, key, token, .. } = *self;
-        let replica = &coordinator.cluster.replica;
+        let replica = &coordinator.quorum.replica;
         let now = replica.now();
         replica.prefetch([key]).await;
         match self.local_object()? {
@@ -119,7 +119,7 @@ impl WriteAttempt<'_> {
     }
 
     fn local_object(&self) -> Result<Object, ReplicaError> {
-        let replica = &self.coordinator.cluster.replica;
+        let replica = &self.coordinator.quorum.replica;
         Ok(replica.without_flushed(self.key, decode_object(replica.local_copy(self.key)?.item.object)?))
     }
 
@@ -129,11 +129,11 @@ impl WriteAttempt<'_> {
 
     /// Returns the merged copies of all replicas, or `None` if one of them is unfit or does not respond in time.
     async fn read_all_replicas(&self) -> Option<Object> {
-        let ranking = self.coordinator.cluster.peers.ranking();
+        let ranking = self.coordinator.quorum.peers.ranking();
         if !self.are_all_replicas_up() || self.replicas_up().any(|member| ranking.is_unfit(member)) {
             return None;
         }
         let read = self.coordinator.read(self.key.clone(), Consistency::all_replicas());
-        timeout(self.coordinator.cluster.limits.replica_timeout / TIMEOUT_DIVISOR, read).await.ok()?.ok()
+        timeout(self.coordinator.quorum.limits.replica_timeout / TIMEOUT_DIVISOR, read).await.ok()?.ok()
     }
 }

@@ -9,12 +9,14 @@
 //!   is then later than that timestamp, so the transaction's writes are hidden.
 //! * The read reaches that node after `AnnounceFlush`. The transaction waits for `Flush`, and restarts.
 
-use super::attempt::forward_timeout;
-use super::{Coordinator, RequestError};
+use super::Coordinator;
 use crate::peers::{Peer, PeerError, failure_reply};
+use crate::quorum::attempt::forward_timeout;
 use crate::replica::READ_LEASE_TERM;
 use crate::ring_state::InstalledRing;
-use annulus_proto::v1::{AnnounceFlush, Flush, Read, failure, reply, request::Operation};
+use annulus_proto::v1::request::Operation;
+use annulus_proto::v1::{AnnounceFlush, Flush, Read, failure, reply};
+use annulus_store::RequestError;
 use annulus_store::database::Database;
 use bytes::Bytes;
 use dynamo::hlc::{Clock, Hlc};
@@ -54,7 +56,7 @@ impl Coordinator {
     /// Hides the contents of `database`, or of all databases if it is `None`. Returns `false` if keys may remain. That happens if
     /// the ring's data level is below 4, or if a node's clock is or was far ahead.
     pub async fn flush_cluster(&self, database: Option<Database>) -> Result<bool, RequestError> {
-        if self.cluster.installed()?.view.ring().level < DATA_LEVEL_4 {
+        if self.quorum.installed()?.view.ring().level < DATA_LEVEL_4 {
             return Ok(false);
         }
         let is_flushed = |candidate: Database| match database {
@@ -62,7 +64,7 @@ impl Coordinator {
             // `TRANSFERS` is the internal database for data in transit between hash slots.
             None => candidate.is_client_database() || candidate == Database::TRANSFERS,
         };
-        let (id, limits) = (rand::random(), &self.cluster.limits);
+        let (id, limits) = (rand::random(), &self.quorum.limits);
         let announcement = AnnounceFlush { id, database: database.map(|database| database.number().into()) };
         // Use half the timeout of the second phase, because transactions stay blocked while this phase waits for a hung node.
         let announced = self.broadcast(&Operation::AnnounceFlush(announcement), limits.replica_timeout).await?;
@@ -70,7 +72,7 @@ impl Coordinator {
             (self.check_majorities(&announced), Cutoff::from_clocks(announced.clocks.values().copied().collect()));
         // Such a cutoff would advance all clocks to it, and no tombstone would be collected until then.
         let is_distant =
-            limits.guards_clock && cutoff.timestamp > self.cluster.replica.now().plus_ms(Clock::DRIFT_MAX_MS);
+            limits.guards_clock && cutoff.timestamp > self.quorum.replica.now().plus_ms(Clock::DRIFT_MAX_MS);
         if majorities.is_err() || is_distant {
             // Cancel the flush: a `Flush` without cutoffs hides nothing, and unblocks transactions.
             self.broadcast(&Operation::Flush(Flush { id, until: Vec::new() }), limits.replica_timeout).await?;
@@ -80,8 +82,8 @@ impl Coordinator {
         let until = Database::all().map(|database| if is_flushed(database) { cutoff.timestamp.0 } else { 0 });
         let flush = Flush { id, until: until.collect() };
         // The broadcast reaches only members of the ring. If this node is not a member, it applies the flush here.
-        if self.cluster.installed()?.me.is_none() {
-            self.cluster.replica.flush(&flush.until).await?;
+        if self.quorum.installed()?.me.is_none() {
+            self.quorum.replica.flush(&flush.until).await?;
         }
         let mut flushed = self.broadcast(&Operation::Flush(flush), forward_timeout(limits)).await?;
         // Do not count nodes that missed the first phase. A transaction that read from such a node may have a timestamp after the
@@ -104,7 +106,7 @@ impl Coordinator {
     /// of any one list overlaps that majority, so this function waits for only that many replies. If too few peers respond, the
     /// caller continues with the flushes that this node knows of.
     pub async fn catch_up_on_flushes(&self, installed: &InstalledRing) {
-        let (peers, is_me) = (&self.cluster.peers, |member: &&MemberIndex| installed.me == Some(**member));
+        let (peers, is_me) = (&self.quorum.peers, |member: &&MemberIndex| installed.me == Some(**member));
         let is_up = |member: &&MemberIndex| peers.is_up(installed, **member);
         let half = |list: &[MemberIndex]| list.len().div_ceil(2);
         let mut lists = installed.view.ring().partitions.iter().map(|placement| &placement.preference);
@@ -114,18 +116,18 @@ impl Coordinator {
         let others = list.iter().filter(|member| !is_me(member)).filter_map(|member| peers.by_index(*member));
         let responses =
             others.map(ping).collect::<FuturesUnordered<_>>().filter(|has_responded| ready(*has_responded));
-        let _ = timeout(self.cluster.limits.replica_timeout, responses.take(needed).count()).await;
+        let _ = timeout(self.quorum.limits.replica_timeout, responses.take(needed).count()).await;
     }
 
     /// Sends a message to all reachable members, and collects their responses. It waits for unfit peers only if the other members
     /// have no majorities.
     async fn broadcast(&self, message: &Operation, wait_max: Duration) -> Result<Responses, RequestError> {
-        let installed = self.cluster.installed()?;
+        let installed = self.quorum.installed()?;
         let send = async |member: &Member| {
             let clock = timeout(wait_max, self.send_to_member(&installed, member, message.clone())).await;
             (member.index, clock.unwrap_or_else(|elapsed| Err(elapsed.to_string())))
         };
-        let (members, ranking) = (&installed.view.ring().members, self.cluster.peers.ranking());
+        let (members, ranking) = (&installed.view.ring().members, self.quorum.peers.ranking());
         let (mut responses, mut replies) = (Responses::default(), FuturesUnordered::new());
         let is_optional = |member| ranking.is_unfit(member) && installed.me != Some(member);
         let mut awaited = members.iter().filter(|member| !is_optional(member.index)).count();
@@ -152,7 +154,7 @@ impl Coordinator {
     /// quorum then includes one of these replicas. A node that did not respond learns of the flush with the first reply that it
     /// gets from an informed node.
     fn check_majorities(&self, Responses { clocks, missing }: &Responses) -> Result<(), RequestError> {
-        let installed = self.cluster.installed()?;
+        let installed = self.quorum.installed()?;
         let ring = installed.view.ring();
         for AcceptQuorum { list, required: need, .. } in
             ring.partitions.iter().flat_map(|placement| ReplicaLists::of(ring, placement).accepting)
@@ -178,7 +180,7 @@ impl Coordinator {
             Operation::AnnounceFlush(announcement) if is_local => self.handle_announce_flush(announcement),
             Operation::Flush(flush) if is_local => self.handle_flush(&flush).await,
             message => {
-                let peer = self.cluster.peers.by_incarnation(member.incarnation);
+                let peer = self.quorum.peers.by_incarnation(member.incarnation);
                 let peer = peer.ok_or_else(|| PeerError::Down.to_string())?;
                 if !peer.is_up() {
                     // Send `Flush` anyway. A peer that is merely paused may receive `AnnounceFlush` when it resumes. Without
@@ -200,14 +202,14 @@ impl Coordinator {
 
     /// Handles the first phase: blocks transactions, and returns this node's clock.
     pub fn handle_announce_flush(&self, AnnounceFlush { id, database }: AnnounceFlush) -> reply::Result {
-        let (replica, deadline) = (&self.cluster.replica, Instant::now() + forward_timeout(&self.cluster.limits));
+        let (replica, deadline) = (&self.quorum.replica, Instant::now() + forward_timeout(&self.quorum.limits));
         replica.announced_flushes().announce(id, database.and_then(Database::from_number), deadline);
         reply::Result::Now(replica.time_for_flush().0)
     }
 
     /// Handles the second phase: hides the values up to the cutoff, and unblocks transactions.
     pub async fn handle_flush(&self, flush: &Flush) -> reply::Result {
-        let replica = &self.cluster.replica;
+        let replica = &self.quorum.replica;
         let stored = replica.flush(&flush.until).await;
         let was_still_blocking = replica.announced_flushes().end(flush.id);
         match stored {
@@ -215,7 +217,7 @@ impl Coordinator {
             Ok(()) => {
                 failure_reply(failure::Code::Unavailable, "the flush arrived too late: modified keys may remain")
             }
-            Err(error) => self.cluster.error_reply(error),
+            Err(error) => self.quorum.error_reply(error),
         }
     }
 }

@@ -17,18 +17,19 @@ mod repair;
 mod summary;
 
 pub(super) use large::SMALL_BYTES_MAX;
-pub(super) use leaseholder::LeasePredictor;
 
-use super::attempt::AttemptError;
-use super::{Cluster, Consistency, Coordinator, RequestError, preference_list};
+use super::Coordinator;
 use crate::fault_injection;
 use crate::peers::Peer;
+use crate::quorum::attempt::AttemptError;
+use crate::quorum::codec::{decode_error, decode_object};
+use crate::quorum::{QuorumClient, preference_list};
 use crate::replica::{HashedValue, HolderState, NodeId, OperationGuard, ReadPermit};
 use crate::ring_state::InstalledRing;
 use annulus_proto::v1::found;
-use annulus_store::{Found, ReadOutcome};
+use annulus_store::{Consistency, Found, ReadOutcome, RequestError};
 use bytes::Bytes;
-use dynamo::object::{CodecError, Object};
+use dynamo::object::Object;
 use dynamo::preference::{MemberIndex, Members};
 use dynamo::quorum::ReadQuorum;
 use dynamo::token::{Token, slot};
@@ -61,7 +62,7 @@ struct KeyRead {
 
 /// A read of one key. It lives until the last replica has responded.
 struct QuorumRead {
-    cluster: Arc<Cluster>,
+    quorum: Arc<QuorumClient>,
     installed: Arc<InstalledRing>,
     key_read: KeyRead,
     /// Whether fallbacks may respond in place of replicas.
@@ -75,7 +76,7 @@ struct QuorumRead {
 }
 
 struct State {
-    quorum: ReadQuorum,
+    tally: ReadQuorum,
     /// Members that have not been queried yet.
     unqueried: Members,
     /// The member that was queried first.
@@ -131,7 +132,7 @@ impl Coordinator {
         started: Option<Instant>,
     ) -> Result<Found, RequestError> {
         let wanted = Wanted::OneObject;
-        match self.cluster.retry_on_new_ring(|| self.attempt_read(&key, options, &wanted, started)).await? {
+        match self.quorum.retry_on_new_ring(|| self.attempt_read(&key, options, &wanted, started)).await? {
             ReadOutcome::Object(found) => Ok(found),
             ReadOutcome::Reply(_) => Err(decode_error("a replica has replied to a command that was not sent")),
         }
@@ -143,7 +144,7 @@ impl Coordinator {
         let is_replica = |installed: &InstalledRing| {
             installed.me.is_some_and(|me| preference_list(installed, slot(key)).contains(&me))
         };
-        self.cluster.ring.with_current(is_replica).unwrap_or(false)
+        self.quorum.ring.with_current(is_replica).unwrap_or(false)
     }
 
     /// Like [`Self::read`], but lets a replica execute `command`, a program that only reads the key.
@@ -154,7 +155,7 @@ impl Coordinator {
         command: Bytes,
     ) -> Result<ReadOutcome, RequestError> {
         let wanted = Wanted::Reply(command);
-        self.cluster.retry_on_new_ring(|| self.attempt_read(&key, options, &wanted, None)).await
+        self.quorum.retry_on_new_ring(|| self.attempt_read(&key, options, &wanted, None)).await
     }
 
     /// `wanted` applies unless this node reads its own copy.
@@ -165,14 +166,14 @@ impl Coordinator {
         wanted: &Wanted,
         started: Option<Instant>,
     ) -> Result<ReadOutcome, AttemptError> {
-        self.cluster.replica.wall.settled().await;
+        self.quorum.replica.wall.settled().await;
         let mut read_permit = None;
         if self.uses_local_copies(options) {
-            self.cluster.replica.prefetch([key]).await;
-            read_permit = self.cluster.replica.wait_until_readable(key).await.ok();
+            self.quorum.replica.prefetch([key]).await;
+            read_permit = self.quorum.replica.wait_until_readable(key).await.ok();
         }
-        self.cluster.check_key(key)?;
-        let installed = self.cluster.installed()?;
+        self.quorum.check_key(key)?;
+        let installed = self.quorum.installed()?;
         let mut key_read = self.key_read(&installed, (installed.view.token(key), key), options, read_permit);
         if let Some(object) = self.read_locally(&installed, &key_read) {
             return Ok(ReadOutcome::Object(object.into()));
@@ -182,7 +183,7 @@ impl Coordinator {
         }
         loop {
             let quorum_read =
-                QuorumRead::start(&self.cluster, installed.clone(), key_read.clone(), options, started);
+                QuorumRead::start(&self.quorum, installed.clone(), key_read.clone(), options, started);
             quorum_read.wait_for_quorum().await?;
             match quorum_read.conclude() {
                 Conclusion::Objects(responses) => {
@@ -202,26 +203,25 @@ impl Coordinator {
             let slot = slot(key);
             let list = preference_list(installed, slot);
             // Most keys of a standalone client end here.
-            if read_quorum_size(installed, list, options) > 1 && !self.cluster.replica.read_leases.may_hold(slot) {
+            if read_quorum_size(installed, list, options) > 1 && !self.quorum.replica.read_leases.may_hold(slot) {
                 return None;
             }
             let token = installed.view.token(key);
-            let read_permit = self.cluster.replica.try_permit(token, key);
-            self.cluster.check_key(key).ok()?;
+            let read_permit = self.quorum.replica.try_permit(token, key);
+            self.quorum.check_key(key).ok()?;
             let key_read = self.key_read(installed, (token, key), options, read_permit);
-            if self.cluster.replica.needs_prefetch(key_read.token, key) || self.cluster.replica.wall.is_in_doubt()
-            {
+            if self.quorum.replica.needs_prefetch(key_read.token, key) || self.quorum.replica.wall.is_in_doubt() {
                 None
             } else {
                 self.read_locally(installed, &key_read)
             }
         };
-        self.cluster.ring.with_current(read)?
+        self.quorum.ring.with_current(read)?
     }
 
     /// A sick node leaves reads to the other replicas, unless the client has asked for a quorum that may need it.
     fn uses_local_copies(&self, options: Consistency) -> bool {
-        options.read.is_some() || !self.cluster.peers.diagnosis().is_dispensable
+        options.read.is_some() || !self.quorum.peers.diagnosis().is_dispensable
     }
 
     fn key_read(
@@ -237,11 +237,11 @@ impl Coordinator {
         let read_permit = read_permit.filter(|_| installed.me.is_some_and(|me| list.contains(&me)));
         // Use no lease if the client specifies r, or asks for strict reads, which must not rely on clocks. Also use none if the key
         // may have an *unreplicated* write: a write that this node has coordinated and stored, but that no quorum has stored yet.
-        let allows_lease = options.read.is_none() && !options.strict && self.cluster.limits.read_leases;
+        let allows_lease = options.read.is_none() && !options.strict && self.quorum.limits.read_leases;
         let is_lease_eligible = read_permit.is_some()
             && allows_lease
-            && self.cluster.is_lease_eligible(installed, list, needed)
-            && !self.cluster.replica.may_be_unreplicated(token);
+            && self.quorum.is_lease_eligible(installed, list, needed)
+            && !self.quorum.replica.may_be_unreplicated(token);
         let nearby = if read_permit.is_none() && needed > 1 { self.nearby_replica(installed, list) } else { None };
         let is_outsider = installed.me.is_some_and(|me| !list.contains(&me));
         KeyRead {
@@ -260,7 +260,7 @@ impl Coordinator {
     /// With zone-local reads, returns a healthy replica in this node's zone, unless the first replica is in that zone. A quorum of two
     /// still includes the first replica, which holds the read lease, and whose read times guide eviction.
     fn nearby_replica(&self, installed: &InstalledRing, list: &[MemberIndex]) -> Option<MemberIndex> {
-        let (me, peers) = (installed.me.filter(|_| self.cluster.limits.zone_local_reads)?, &self.cluster.peers);
+        let (me, peers) = (installed.me.filter(|_| self.quorum.limits.zone_local_reads)?, &self.quorum.peers);
         let is_nearby = |member: MemberIndex| installed.view.are_in_same_zone(me, member);
         let is_healthy = |member| peers.by_index(member).is_some_and(|peer| peer.is_up() && !peer.is_unfit());
         peers.first_other_replica(list).filter(|&first| !is_nearby(first))?;
@@ -269,10 +269,10 @@ impl Coordinator {
 
     /// Reads a key locally if r is 1 or this node has a read lease. Returns `None` otherwise, or if the local copy is not usable.
     fn read_locally(&self, installed: &InstalledRing, key_read: &KeyRead) -> Option<Object> {
-        let (replica, permit) = (&self.cluster.replica, key_read.read_permit?);
+        let (replica, permit) = (&self.quorum.replica, key_read.read_permit?);
         let lease_state = HolderState { epoch: installed.view.epoch(), mark: permit.mark() };
         if key_read.needed > 1
-            && !(key_read.is_lease_eligible && self.cluster.has_lease(key_read.token.slot(), lease_state))
+            && !(key_read.is_lease_eligible && self.quorum.has_lease(key_read.token.slot(), lease_state))
         {
             return None;
         }
@@ -297,19 +297,4 @@ pub(super) fn read_quorum_size(installed: &InstalledRing, list: &[MemberIndex], 
     };
     let r = options.read.map_or_else(scaled, usize::from);
     if fault_injection::is_enabled("read-quorum-of-1") { 1 } else { r.clamp(1, list.len()) }
-}
-
-/// Decodes an object. An empty byte string means that the key is absent.
-pub(super) fn decode_object(object: Bytes) -> Result<Object, CodecError> {
-    if object.is_empty() { Ok(Object::default()) } else { Object::decode(object) }
-}
-
-/// The inverse of [`decode_object`].
-pub(super) fn encode_object(object: &Object) -> Bytes {
-    if object.is_empty() { Bytes::new() } else { object.encode() }
-}
-
-/// Returns the error for stored or received data that cannot be decoded.
-pub(super) fn decode_error(error: impl std::fmt::Display) -> RequestError {
-    RequestError::Storage(error.to_string())
 }

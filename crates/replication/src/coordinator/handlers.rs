@@ -1,24 +1,25 @@
-//! Handles requests from peers: replica reads, hints and forwarded writes. `replicate/` and `slot/` have their own handlers.
+//! Handles requests from peers: replica reads, hints and forwarded writes. `quorum` and `transactions` have their own handlers.
 //!
 //! Requests carry the placement epoch, so that a replica can reject a sender that assumes other replicas.
 //!
 //! `reply::Result` is the protobuf body of a reply. A handler's `Err` is a reply too: it lets the handler return early with `?`.
 
-use super::attempt::AttemptError;
-use super::forward::decode_required_acks;
+use super::Coordinator;
 use super::get::SMALL_BYTES_MAX;
 use super::put::WriteAttempt;
-use super::replies::reply_when_durable;
-use super::timestamps::{TimestampFields, Timestamps, outcome_unknown};
-use super::{Causality, Consistency, Coordinator, Write};
 use crate::fault_injection;
 use crate::peers::{Handled, failure_reply, invalid_request};
+use crate::quorum::attempt::AttemptError;
+use crate::quorum::forward::decode_required_acks;
+use crate::quorum::replies::reply_when_durable;
+use crate::quorum::timestamps::{TimestampFields, Timestamps, outcome_unknown};
 use crate::replica::{HashedValue, LocalRead, ReadPermit, ReplicaError};
 use crate::ring_state::InstalledRing;
 use annulus_proto::uuid_from;
 use annulus_proto::v1::{
     Coordinate, Coordinated, Found, Hint, Read, Stored, coordinate, failure, found, read, reply,
 };
+use annulus_store::{Causality, Consistency, Write};
 use bytes::Bytes;
 use dynamo::object::{Context, Payload};
 use dynamo::timestamping::TimestampMode;
@@ -36,8 +37,8 @@ const REPLY_BYTES_MAX: usize = 1 << 20;
 impl Coordinator {
     /// Reads the hints that are stored for other members.
     pub async fn handle_read_hint(&self, token: Token, key: &Bytes) -> Result<reply::Result, reply::Result> {
-        let hints = self.cluster.replica.hints.read_merged(token, key).await;
-        let object = found::Object { index: 0, object: hints.map_err(|error| self.cluster.error_reply(error))? };
+        let hints = self.quorum.replica.hints.read_merged(token, key).await;
+        let object = found::Object { index: 0, object: hints.map_err(|error| self.quorum.error_reply(error))? };
         Ok(reply::Result::Found(Found { objects: vec![object], ..Found::default() }))
     }
 
@@ -51,9 +52,9 @@ impl Coordinator {
     ) -> Result<Handled, reply::Result> {
         let token = installed.view.token(key);
         let target = uuid_from("incarnation", &hint.incarnation).map_err(invalid_request)?;
-        if target == self.cluster.ring.incarnation() {
-            let durable = self.cluster.replica.merge_refused_hint(token, key, hint.object, placement_epoch).await;
-            let durable = durable.map_err(|error| self.cluster.error_reply(error))?;
+        if target == self.quorum.ring.incarnation() {
+            let durable = self.quorum.replica.merge_refused_hint(token, key, hint.object, placement_epoch).await;
+            let durable = durable.map_err(|error| self.quorum.error_reply(error))?;
             return Ok(reply_when_durable(durable, Stored::default()));
         }
         // Refuse unless this node is the first replica of some partition. Otherwise it may be leaving the ring, and its hints could
@@ -61,8 +62,8 @@ impl Coordinator {
         if !installed.me.is_some_and(|me| installed.view.owns(me)) {
             return Err(failure_reply(failure::Code::NotAReplica, "this node does not accept hints"));
         }
-        let durable = self.cluster.replica.hints.store(target, token, key, hint.object, hint.is_optional).await;
-        let durable = durable.map_err(|error| self.cluster.error_reply(error))?;
+        let durable = self.quorum.replica.hints.store(target, token, key, hint.object, hint.is_optional).await;
+        let durable = durable.map_err(|error| self.quorum.error_reply(error))?;
         // `fault_injection` enables deliberate bugs that the simulation must detect. It is compiled out of shipped builds.
         Ok(reply_when_durable(
             durable.filter(|_| !fault_injection::is_enabled("hint-counted-before-sync")),
@@ -74,19 +75,17 @@ impl Coordinator {
     pub fn handle_read(self, installed: Arc<InstalledRing>, read: Read) -> BoxFuture<'static, Handled> {
         Box::pin(async move {
             Handled::Done(
-                self.read_for_peer(&installed, &read)
-                    .await
-                    .unwrap_or_else(|error| self.cluster.error_reply(error)),
+                self.read_for_peer(&installed, &read).await.unwrap_or_else(|error| self.quorum.error_reply(error)),
             )
         })
     }
 
     async fn read_for_peer(&self, installed: &InstalledRing, read: &Read) -> Result<reply::Result, ReplicaError> {
-        self.cluster.replica.prefetch(read.items.iter().map(|item| &item.key)).await;
+        self.quorum.replica.prefetch(read.items.iter().map(|item| &item.key)).await;
         for _ in 0..READ_ATTEMPTS_MAX {
-            let permit = self.cluster.replica.wait_until_all_readable(&read.items, |item| &item.key).await?;
+            let permit = self.quorum.replica.wait_until_all_readable(&read.items, |item| &item.key).await?;
             let reply =
-                self.cluster.replica.read(permit, |local| self.read_differing(installed, read, permit, local))?;
+                self.quorum.replica.read(permit, |local| self.read_differing(installed, read, permit, local))?;
             let (mut found, last_copy) = match reply {
                 Some(Ok(found)) => found,
                 Some(Err(refusal)) => return Ok(refusal),
@@ -114,9 +113,9 @@ impl Coordinator {
         local: LocalRead<'_>,
     ) -> Result<Result<(Found, Option<HashedValue>), reply::Result>, ReplicaError> {
         let mut is_leased = false;
-        let (replica, mut objects, mut last_copy, mut bytes) = (&self.cluster.replica, Vec::new(), None, 0);
+        let (replica, mut objects, mut last_copy, mut bytes) = (&self.quorum.replica, Vec::new(), None, 0);
         for (index, read::Item { key, placement_epoch, requester_hash, .. }) in (0..).zip(&read.items) {
-            if let Err(error) = self.cluster.check_key(key) {
+            if let Err(error) = self.quorum.check_key(key) {
                 return Ok(Err(invalid_request(error)));
             }
             let token = installed.view.token(key);
@@ -145,7 +144,7 @@ impl Coordinator {
             }
             objects.push(found::Object { index, object });
         }
-        let lease_holders = self.cluster.lease_holders(read.items.iter().map(|item| slot(&item.key)));
+        let lease_holders = self.quorum.lease_holders(read.items.iter().map(|item| slot(&item.key)));
         Ok(Ok((Found { objects, lease_holders, is_leased, summary: None }, last_copy)))
     }
 
@@ -180,14 +179,14 @@ impl Coordinator {
         let (write, options) = write_from_message(message).map_err(invalid_request)?;
         let (write, timestamps) = (&write, &Timestamps::received(timestamp_mode));
         let written = async {
-            self.cluster.replica.wall.settled().await;
+            self.quorum.replica.wall.settled().await;
             let attempt = WriteAttempt { coordinator: self, installed, key, token, write, options, timestamps };
             let (_, w) = installed.view.ring().quorums.for_list(installed.placement(token).preference.len());
             let written = tokio::select! {
                 biased;
                 written = attempt.run(attempt.route().coordinate(), None) => written,
                 // The sender of a deletion waits for as long as it receives heartbeats, even if this node receives nothing.
-                () = self.cluster.wait_until_cut_off(), if w > 1 && write.payload == Payload::Tombstone => {
+                () = self.quorum.wait_until_cut_off(), if w > 1 && write.payload == Payload::Tombstone => {
                     Err(outcome_unknown().into())
                 }
             };
@@ -209,11 +208,11 @@ impl Coordinator {
                 timestamp,
                 context,
                 existed: written.existed,
-                now: self.cluster.replica.now().0,
+                now: self.quorum.replica.now().0,
                 outcome: Bytes::new(),
             })
         };
-        self.cluster.serve_forwarded(pin!(written)).await
+        self.quorum.serve_forwarded(pin!(written)).await
     }
 }
 

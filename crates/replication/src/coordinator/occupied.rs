@@ -1,9 +1,11 @@
 //! Finds the hash slots that contain keys, so that scans can skip the rest. A nearly empty cluster has thousands of empty slots.
 
+use super::Coordinator;
 use super::get::read_quorum_size;
-use super::{Consistency, Coordinator};
 use crate::peers::Peer;
-use annulus_proto::v1::{OccupiedSlots, reply, request::Operation};
+use annulus_proto::v1::request::Operation;
+use annulus_proto::v1::{OccupiedSlots, reply};
+use annulus_store::Consistency;
 use annulus_store::database::Database;
 use bytes::Bytes;
 use dynamo::token::{SLOTS, slots};
@@ -21,8 +23,8 @@ impl Coordinator {
         database: Option<Database>,
         options: Consistency,
     ) -> Option<Vec<bool>> {
-        let installed_ring = self.cluster.ring.load()?;
-        let peers = self.cluster.peers.all();
+        let installed_ring = self.quorum.ring.load()?;
+        let peers = self.quorum.peers.all();
         // Version 0.4.0 and earlier do not report their occupied slots.
         let queried = peers.iter().filter(|peer| peer.is_responsive() && peer.hello().supports_occupied_slots);
         // Each node reports one bit for each slot.
@@ -32,7 +34,7 @@ impl Coordinator {
                 .into_iter()
                 .flatten()
                 .collect();
-        bitmaps_by_node.insert(self.cluster.ring.incarnation(), self.cluster.replica.occupied_slots(database));
+        bitmaps_by_node.insert(self.quorum.ring.incarnation(), self.quorum.replica.occupied_slots(database));
         let (view, ring) = (&installed_ring.view, installed_ring.view.ring());
         let mut occupied = vec![true; usize::from(SLOTS)];
         // A partition is a range of slots. `placement.preference` is its preference list: the nodes that store it.
@@ -55,7 +57,7 @@ impl Coordinator {
     /// Reports this node's occupied slots to a peer.
     pub fn handle_occupied_slots(&self, request: OccupiedSlots) -> reply::Result {
         let database = request.database.and_then(Database::from_number);
-        reply::Result::OccupiedSlots(self.cluster.replica.occupied_slots(database))
+        reply::Result::OccupiedSlots(self.quorum.replica.occupied_slots(database))
     }
 
     async fn request_occupied_slots(&self, peer: &Arc<Peer>, database: Option<Database>) -> Option<(Uuid, Bytes)> {
@@ -64,7 +66,7 @@ impl Coordinator {
         let database = database.map(|database| database.number().into());
         let request =
             peer.request(no_key, no_placement_epoch, Operation::OccupiedSlots(OccupiedSlots { database }));
-        match tokio::time::timeout(self.cluster.limits.replica_timeout, request).await {
+        match tokio::time::timeout(self.quorum.limits.replica_timeout, request).await {
             Ok(Ok(reply::Result::OccupiedSlots(bits))) => Some((peer.incarnation(), bits)),
             _ => None,
         }

@@ -3,19 +3,22 @@
 //! [`Route`] chooses the steps of each attempt, and [`WriteAttempt::run`] performs them. [`Timestamps`] chooses the timestamp of each
 //! attempt, so that a retried write does not take effect twice.
 
-use super::attempt::AttemptError;
-use super::forward::unreachable_error;
-use super::get::decode_error;
-use super::replicate::Replication;
-use super::timestamps::{BACKDATING_MS, Timestamps, outcome_unknown};
-use super::{Causality, Cluster, Consistency, Coordinator, RequestError, Write, Written};
+use super::Coordinator;
 use crate::fault_injection;
+use crate::quorum::QuorumClient;
+use crate::quorum::attempt::AttemptError;
+use crate::quorum::codec::decode_error;
+use crate::quorum::forward::unreachable_error;
+use crate::quorum::replicate::Replication;
+use crate::quorum::timestamps::{BACKDATING_MS, Timestamps, outcome_unknown};
 use crate::replica::{
     CoordinatedWrite, OnTransactionalKey, OperationGuard, ReplicaError, RollbackMark, UnreplicatedWrite,
 };
 use crate::ring_state::InstalledRing;
 use crate::storage::Submitted;
-use annulus_proto::v1::{Coordinate, coordinate, request::Operation};
+use annulus_proto::v1::request::Operation;
+use annulus_proto::v1::{Coordinate, coordinate};
+use annulus_store::{Causality, Consistency, RequestError, Write, Written};
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
 use dynamo::object::{Context, Payload};
@@ -58,10 +61,10 @@ pub(super) struct StoredWrite<'a> {
 impl Coordinator {
     /// Executes a client's write.
     pub async fn write(&self, key: &Bytes, write: &Write, options: Consistency) -> Result<Written, RequestError> {
-        let replica = &self.cluster.replica;
+        let replica = &self.quorum.replica;
         replica.wall.settled().await;
         let (mark, timestamps) = (replica.wall.mark(), Timestamps::new(replica, &write.payload, None));
-        let installed = &self.cluster.installed()?;
+        let installed = &self.quorum.installed()?;
         let token = installed.view.token(key);
         WriteAttempt { coordinator: self, installed, key, token, write, options, timestamps: &timestamps }
             .complete(mark, None)
@@ -71,9 +74,9 @@ impl Coordinator {
 
 impl<'a> WriteAttempt<'a> {
     pub(super) fn check_size(&self) -> Result<(), RequestError> {
-        let cluster = &self.coordinator.cluster;
-        cluster.check_key(self.key)?;
-        if let Payload::Bytes(value) = &self.write.payload { cluster.check_value(value.len()) } else { Ok(()) }
+        let quorum = &self.coordinator.quorum;
+        quorum.check_key(self.key)?;
+        if let Payload::Bytes(value) = &self.write.payload { quorum.check_value(value.len()) } else { Ok(()) }
     }
 
     pub(super) fn route(&self) -> Route<'a> {
@@ -88,7 +91,7 @@ impl<'a> WriteAttempt<'a> {
 
     /// Returns the first step of a client's write.
     pub(super) fn first_step(&self) -> Step {
-        let (Cluster { replica, peers, .. }, route) = (&*self.coordinator.cluster, self.route());
+        let (QuorumClient { replica, peers, .. }, route) = (&*self.coordinator.quorum, self.route());
         let may_coordinate = || replica.committer().has_disk_space() && !peers.diagnosis().is_dispensable;
         route.start(may_coordinate, || peers.first_replica(self.installed, &route.placement.preference))
     }
@@ -101,11 +104,11 @@ impl<'a> WriteAttempt<'a> {
         stored: Option<StoredWrite<'a>>,
     ) -> Result<Written, RequestError> {
         self.check_size()?;
-        let (cluster, timestamps, stored) = (&self.coordinator.cluster, self.timestamps, Mutex::new(stored));
-        let replica = &cluster.replica;
+        let (quorum, timestamps, stored) = (&self.coordinator.quorum, self.timestamps, Mutex::new(stored));
+        let replica = &quorum.replica;
         let attempt = || async {
             let stored = stored.lock().take();
-            let current = stored.is_none().then(|| cluster.ring.load()).flatten();
+            let current = stored.is_none().then(|| quorum.ring.load()).flatten();
             let attempt = WriteAttempt { installed: current.as_ref().unwrap_or(self.installed), ..self };
             let step = if stored.is_some() { Step::Store(OnClaim::Reject) } else { attempt.first_step() };
             let written = attempt.run(step, stored).await;
@@ -115,11 +118,11 @@ impl<'a> WriteAttempt<'a> {
             written
                 .map_err(|error| if timestamps.may_be_applied() { error.after_unknown_outcome() } else { error })
         };
-        let written = cluster.retry_on_new_ring(attempt).await?;
+        let written = quorum.retry_on_new_ring(attempt).await?;
         // Do not acknowledge a write whose timestamp is too old, for example after a long pause of this node. The write may have
         // lost to a transaction that did not see it but has a later timestamp.
         if timestamps.age() >= replica.write_lifetime() {
-            return Err(RequestError::TimedOut(cluster.limits.request_timeout));
+            return Err(RequestError::TimedOut(quorum.limits.request_timeout));
         }
         if replica.wall.was_wrong(mark).await { Err(outcome_unknown()) } else { Ok(written) }
     }
@@ -174,14 +177,14 @@ impl<'a> WriteAttempt<'a> {
         let is_repeatable =
             write.causality == Causality::Overwrite || fault_injection::is_enabled("write-with-context-resent");
         let (message, repeatable) = (to_message(write, options), is_repeatable.then_some(timestamps));
-        let timeout = coordinator.cluster.limits.request_timeout;
+        let timeout = coordinator.quorum.limits.request_timeout;
         let forwarded = coordinator
-            .cluster
-            .with_timeout(coordinator.cluster.forward(installed, replicas, key, &message, repeatable, timeout));
+            .quorum
+            .with_timeout(coordinator.quorum.forward(installed, replicas, key, &message, repeatable, timeout));
         let Some(coordinated) = forwarded.await? else { return Ok(StepResult::Declined) };
         let timestamp = Hlc(coordinated.timestamp);
         // Advance the local clock. If it stayed behind, the replicas would reject this node's next write.
-        coordinator.cluster.replica.observe(timestamp);
+        coordinator.quorum.replica.observe(timestamp);
         let context = Context::decode_from_peer(&coordinated.context).map_err(decode_error)?;
         Ok(StepResult::Written(Written { timestamp, context, existed: coordinated.existed }))
     }
@@ -194,7 +197,7 @@ impl<'a> WriteAttempt<'a> {
     ) -> Result<Option<StoredWrite<'a>>, AttemptError> {
         let Self { coordinator, installed, key, token, write, .. } = *self;
         let placement_epoch = installed.view.placement_epoch(token);
-        let replica = &coordinator.cluster.replica;
+        let replica = &coordinator.quorum.replica;
         replica.prefetch([key]).await;
         let on_transactional_key = match write.causality {
             Causality::Overwrite if on_claim == OnClaim::Bypass => OnTransactionalKey::Overwrite,
@@ -216,7 +219,7 @@ impl<'a> WriteAttempt<'a> {
         // No tombstone is collected while the guard is held. Otherwise an in-flight copy could resurrect the key.
         let (guard, mark) = (replica.grace_period_guard(), replica.mark_before_write());
         let unreplicated = replica.begin_unreplicated(token);
-        let time_limit = coordinator.cluster.limits.request_timeout;
+        let time_limit = coordinator.quorum.limits.request_timeout;
         // This waits only if the commit queue is full.
         let coordinated = timeout(
             time_limit,
@@ -252,15 +255,15 @@ impl<'a> WriteAttempt<'a> {
         local_commit: Option<Submitted>,
         guard: OperationGuard,
     ) -> Arc<Replication> {
-        let (cluster, installed, key) = (&self.coordinator.cluster, self.installed.clone(), self.key.clone());
-        Replication::new(cluster, installed, (self.token, key), object, self.options, local_commit, guard)
+        let (quorum, installed, key) = (&self.coordinator.quorum, self.installed.clone(), self.key.clone());
+        Replication::new(quorum, installed, (self.token, key), object, self.options, local_commit, guard)
     }
 
     /// Waits until a write whose replication has started may be acknowledged.
     pub(super) async fn finish_write(&self, stored: StoredWrite<'_>) -> Result<StepResult, AttemptError> {
         let Self { coordinator, key, token, write, .. } = *self;
         let StoredWrite { replication, written, newest, timestamp_mode, unreplicated, mark, on_claim } = stored;
-        let replica = &coordinator.cluster.replica;
+        let replica = &coordinator.quorum.replica;
         replication.wait_for_quorum().await?;
         unreplicated.end();
         if replica.has_failed_since(mark) && !fault_injection::is_enabled("lease-kept-after-failed-local-write") {
@@ -271,7 +274,7 @@ impl<'a> WriteAttempt<'a> {
         if written.timestamp <= replication.flush_time() {
             // Clients may have read a slow write before the flush, so it must not take effect again. But it cannot be acknowledged
             // either: if this node's clock is behind, the flush may have come first.
-            if replication.started.elapsed() >= coordinator.cluster.limits.replica_timeout / 2
+            if replication.started.elapsed() >= coordinator.quorum.limits.replica_timeout / 2
                 && !fault_injection::is_enabled("slow-write-repeated-after-flush")
             {
                 return Err(outcome_unknown().into());
@@ -304,7 +307,7 @@ impl<'a> WriteAttempt<'a> {
     /// so this node then needs the value itself. Returns `false` if a read finds no such value, which therefore was not acknowledged.
     async fn fetch_distant_value(&self, future: Hlc) -> Result<bool, AttemptError> {
         let Self { coordinator, installed, key, token, .. } = *self;
-        let replica = &coordinator.cluster.replica;
+        let replica = &coordinator.quorum.replica;
         if replica.now() > future {
             return Ok(true);
         }
@@ -322,9 +325,9 @@ impl<'a> WriteAttempt<'a> {
     async fn store_on_fallbacks(&self) -> Result<StepResult, AttemptError> {
         let Self { coordinator, installed, key, write, timestamps, .. } = *self;
         let timestamp_mode = timestamps.local_mode();
-        let guard = coordinator.cluster.replica.grace_period_guard();
+        let guard = coordinator.quorum.replica.grace_period_guard();
         let CoordinatedWrite { encoded, written, .. } =
-            coordinator.cluster.replica.coordinate_blind(key, write, timestamp_mode)?;
+            coordinator.quorum.replica.coordinate_blind(key, write, timestamp_mode)?;
         let (no_local_copy, timestamped_at) = (None, Instant::now());
         let replication = self.replication(encoded, no_local_copy, guard);
         replication.start();

@@ -8,19 +8,21 @@
 //! A write with an old timestamp cannot be acknowledged, so a long command takes a new one from time to time. It writes slot by slot,
 //! which divides only a slot that alone takes seconds.
 
-use super::join::join_mostly_ready;
+use super::Coordinator;
 use super::put::{StoredWrite, WriteAttempt};
-use super::replicate::Replication;
-use super::timestamps::{SharedTimestamp, Timestamps};
-use super::{Cluster, Consistency, Coordinator, RequestError, Write, Written};
-use annulus_store::OPERATIONS_MAX;
+use crate::quorum::QuorumClient;
+use crate::quorum::join::join_mostly_ready;
+use crate::quorum::replicate::Replication;
+use crate::quorum::timestamps::{SharedTimestamp, Timestamps};
+use annulus_store::{Consistency, OPERATIONS_MAX, RequestError, Write, Written};
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
 use dynamo::object::Payload;
 use dynamo::token::slot;
 use dynamo::write::Step;
 use futures::future::{FutureExt, join};
-use futures::stream::{self, FuturesUnordered, StreamExt};
+use futures::stream;
+use futures::stream::{FuturesUnordered, StreamExt};
 use std::time::Duration;
 use tokio::task::coop::unconstrained;
 use tokio::time::{Instant, timeout};
@@ -40,7 +42,7 @@ impl Coordinator {
         writes: &[(Bytes, Write)],
         options: Consistency,
     ) -> Vec<Result<Written, RequestError>> {
-        let replica = &self.cluster.replica;
+        let replica = &self.quorum.replica;
         // With its bits reversed, a slot is followed by one of a distant partition, which spreads the load.
         let mut order: Vec<(u16, usize)> =
             writes.iter().map(|(key, _)| slot(key).reverse_bits()).zip(0..).collect();
@@ -88,7 +90,7 @@ impl Coordinator {
         group: Vec<PlannedWrite>,
         options: Consistency,
     ) -> Vec<(usize, Result<Written, RequestError>)> {
-        let Cluster { replica, peers, ring, .. } = &*self.cluster;
+        let QuorumClient { replica, peers, ring, .. } = &*self.quorum;
         // Deletions take other steps, a sick node forwards its writes, and a full commit queue makes each of them wait.
         let may_group = writes[group[0].0].1.payload != Payload::Tombstone
             && !peers.diagnosis().is_dispensable
@@ -139,10 +141,10 @@ impl Coordinator {
     /// Reads the keys from a majority of their replicas, and returns the latest timestamp of the values found. Keys that
     /// cannot be read in time are ignored, so that writes stay available. For those keys, only the clock orders the writes.
     async fn newest_timestamp(&self, keys: Vec<Bytes>) -> Hlc {
-        let majority = self.cluster.ring.with_current(|installed| installed.view.ring().quorums.n / 2 + 1);
+        let majority = self.quorum.ring.with_current(|installed| installed.view.ring().quorums.n / 2 + 1);
         let (options, mut newest) = (Consistency { read: majority, ..Consistency::default() }, None);
         for keys in keys.chunks(OPERATIONS_MAX) {
-            let read = timeout(self.cluster.limits.replica_timeout, self.read_all(keys.to_vec(), options));
+            let read = timeout(self.quorum.limits.replica_timeout, self.read_all(keys.to_vec(), options));
             let Ok(objects) = read.await else { break };
             newest = objects.iter().flatten().map(|object| object.max_timestamp()).fold(newest, Ord::max);
         }

@@ -1,9 +1,9 @@
 //! Restores the siblings of a key. It is a put with a causal context and several values, which this node coordinates without a local
 //! copy. Replicas only merge the resulting object, so the limits of a put and of a transaction do not apply.
 
-use super::replicate::Replication;
-use super::{Consistency, Coordinator, RequestError};
-use annulus_store::placeholder_actor;
+use super::Coordinator;
+use crate::quorum::replicate::Replication;
+use annulus_store::{Consistency, RequestError, placeholder_actor};
 use bytes::Bytes;
 use dynamo::object::{Object, Payload, Value};
 use dynamo::ring::DATA_LEVEL_MARKED_OVERWRITES;
@@ -24,19 +24,19 @@ impl Coordinator {
         values: &[Value],
         options: Consistency,
     ) -> Result<(), RequestError> {
-        let (cluster, replica) = (&self.cluster, &self.cluster.replica);
-        cluster.check_key(key)?;
+        let (quorum, replica) = (&self.quorum, &self.quorum.replica);
+        quorum.check_key(key)?;
         replica.wall.settled().await;
         // Backdate the values like the result of a transaction, so that a concurrent plain write is ordered after them.
         let (now, context) = (replica.now(), replaced.context());
         let earliest = replica.earliest_timestamp(key, now).unwrap_or(now);
         let mut timestamp = earliest.max(replaced.max_timestamp().unwrap_or_default());
         let is_overwrite =
-            values.len() == 1 && cluster.installed()?.view.ring().level >= DATA_LEVEL_MARKED_OVERWRITES;
+            values.len() == 1 && quorum.installed()?.view.ring().level >= DATA_LEVEL_MARKED_OVERWRITES;
         let mut parts: Vec<Object> = Vec::new();
         for value in values {
             if let Payload::Bytes(bytes) = &value.payload {
-                cluster.check_value(bytes.len())?;
+                quorum.check_value(bytes.len())?;
             }
             timestamp = timestamp.next();
             let value = Value { timestamp, is_overwrite, ..value.clone() };
@@ -48,9 +48,9 @@ impl Coordinator {
             }
         }
         for part in parts.iter().rev() {
-            let (installed, guard, no_local_copy) = (cluster.installed()?, replica.grace_period_guard(), None);
+            let (installed, guard, no_local_copy) = (quorum.installed()?, replica.grace_period_guard(), None);
             let (target, object) = ((installed.view.token(key), key.clone()), part.encode());
-            let replication = Replication::new(cluster, installed, target, object, options, no_local_copy, guard);
+            let replication = Replication::new(quorum, installed, target, object, options, no_local_copy, guard);
             replication.start();
             replication.wait_for_quorum().await?;
         }

@@ -5,9 +5,9 @@
 //! return to an earlier state only if a tombstone is collected, and collection is delayed while the passes run. So if both passes find
 //! the same objects, all keys had those values at one moment between the passes.
 
-use super::{Consistency, Coordinator, RequestError};
+use super::Coordinator;
 use crate::fault_injection;
-use annulus_store::{ProgramOutcome, READ_SET_BYTES_MAX, Snapshot, placeholder_actor};
+use annulus_store::{Consistency, ProgramOutcome, READ_SET_BYTES_MAX, RequestError, Snapshot, placeholder_actor};
 use bytes::Bytes;
 use dynamo::object::Object;
 use std::collections::BTreeMap;
@@ -21,10 +21,10 @@ impl Coordinator {
     /// keys have changed, because it writes, or because it reads too much.
     pub async fn run_without_locks(&self, keys: &[Bytes], program: &Bytes) -> Result<Option<Bytes>, RequestError> {
         self.transactions.check_transaction(keys)?;
-        let replica = &self.cluster.replica;
+        let replica = &self.quorum.replica;
         // Delays the collection of tombstones until this function returns.
         let _guard = replica.grace_period_guard();
-        let majority = Consistency::majority(self.cluster.installed()?.view.ring().quorums);
+        let majority = Consistency::majority(self.quorum.installed()?.view.ring().quorums);
         // First pass: read the keys and run the program. Repeat while the program asks for keys that have not been read.
         let (mut objects, mut unread, mut bytes) = (Arc::new(BTreeMap::new()), keys.to_vec(), 0);
         let reply = loop {
@@ -44,7 +44,7 @@ impl Coordinator {
                 replica.transaction_write_context(placeholder_actor(), &mut replica.stopped_clock(), None);
             // `slot: None` means that the program is not confined to one hash slot.
             let snapshot = Snapshot { objects: objects.clone(), slot: None, write_context };
-            match self.transactions.run_on_snapshot(program, snapshot).await? {
+            match self.transactions.programs.run_on_snapshot(program, snapshot).await? {
                 ProgramOutcome::Done { reply, writes } if writes.is_empty() => break reply,
                 ProgramOutcome::Done { .. } => return Ok(None),
                 ProgramOutcome::NeedsKeys(missing) => unread = missing,

@@ -2,10 +2,11 @@
 //!
 //! Such a request does not read hints. It only checks that enough fallbacks are up for a sloppy read, and may then miss keys.
 
+use super::Coordinator;
 use super::get::read_quorum_size;
-use super::{Consistency, Coordinator, RequestError};
 use crate::peers::Outage;
 use crate::ring_state::InstalledRing;
+use annulus_store::{Consistency, RequestError};
 use dynamo::preference::MemberIndex;
 use std::time::Duration;
 
@@ -35,7 +36,7 @@ impl Coordinator {
         responses: &Responses,
         options: Consistency,
     ) -> Result<bool, RequestError> {
-        let (view, peers) = (&installed.view, &self.cluster.peers);
+        let (view, peers) = (&installed.view, &self.quorum.peers);
         let list = view.placement(partition).map_or(&[][..], |placement| &placement.preference);
         let (got, need) = (responses.succeeded.len(), read_quorum_size(installed, list, options));
         if got >= need {

@@ -3,17 +3,20 @@
 //! Keys are ordered by *storage key*: the key's token, followed by the key. The cursor `after` is the storage key at which the
 //! previous page ended.
 
-use super::get::{decode_error, read_quorum_size};
+use super::Coordinator;
+use super::get::read_quorum_size;
 use super::read_quorums::{QUORUM_RETRY_DELAY, Responses};
-use super::{Consistency, Coordinator, RequestError, ScanPage};
 use crate::peers::CallError;
+use crate::quorum::codec::decode_error;
 use crate::replica::{split_storage_key, storage_key};
 use crate::ring_state::InstalledRing;
 use crate::storage::{Page, ScanRange};
-use crate::sync::{self, PageError};
+use crate::sync;
+use crate::sync::PageError;
 use annulus_proto::uuid_bytes;
 use annulus_proto::v1::PageRequest;
 use annulus_store::database::ScanFilter;
+use annulus_store::{Consistency, RequestError, ScanPage};
 use bytes::Bytes;
 use dynamo::object::{CodecError, Object};
 use dynamo::preference::MemberIndex;
@@ -47,7 +50,7 @@ impl Coordinator {
         filter: &ScanFilter,
         options: Consistency,
     ) -> Result<ScanPage, RequestError> {
-        let pages = self.cluster.with_timeout(async {
+        let pages = self.quorum.with_timeout(async {
             loop {
                 match self.scan_partition(partition, after.clone(), items_max, filter, options).await? {
                     Some(pages) => return Ok::<_, RequestError>(pages),
@@ -57,7 +60,7 @@ impl Coordinator {
         });
         let mut page = merge_pages(pages.await?, items_max).map_err(decode_error)?;
         for (key, object) in &mut page.items {
-            *object = self.cluster.replica.without_flushed(key, std::mem::take(object));
+            *object = self.quorum.replica.without_flushed(key, std::mem::take(object));
         }
         Ok(page)
     }
@@ -72,7 +75,7 @@ impl Coordinator {
         filter: &ScanFilter,
         options: Consistency,
     ) -> Result<Option<Vec<Page>>, RequestError> {
-        let installed = &self.cluster.installed()?;
+        let installed = &self.quorum.installed()?;
         let Some(placement) = installed.view.placement(partition) else {
             return Err(RequestError::Invalid(format!("there is no partition {partition}")));
         };
@@ -117,7 +120,7 @@ impl Coordinator {
     fn query_order(&self, installed: &InstalledRing, replicas: &[MemberIndex]) -> Vec<MemberIndex> {
         let mut members = replicas.to_vec();
         members.rotate_left(replicas.iter().position(|member| installed.me == Some(*member)).unwrap_or(0));
-        let (peers, ranking) = (&self.cluster.peers, self.cluster.peers.ranking());
+        let (peers, ranking) = (&self.quorum.peers, self.quorum.peers.ranking());
         members.sort_by_key(|&member| (!peers.is_up(installed, member), ranking.is_unfit(member)));
         members
     }
@@ -138,16 +141,16 @@ impl Coordinator {
         if installed.me == Some(member) {
             // Before the first page, wait until all acknowledged writes have reached the storage engine, which the scan reads.
             if after.is_none() {
-                let stored = sync::wait_until_stored(&self.cluster.replica, first, last).await;
+                let stored = sync::wait_until_stored(&self.quorum.replica, first, last).await;
                 stored.map_err(|error| ReplicaFailure { reason: error.to_string(), is_storage: false })?;
             }
             let range = ScanRange { after, ..ScanRange::tokens(first.0, last.0) };
             let page =
-                sync::read_page(&self.cluster.replica, range, filter.clone(), items_max, PAGE_BYTES_MAX).await;
+                sync::read_page(&self.quorum.replica, range, filter.clone(), items_max, PAGE_BYTES_MAX).await;
             return page.map_err(|error| ReplicaFailure { reason: error.to_string(), is_storage: true });
         }
         let request = PageRequest {
-            cluster: uuid_bytes(self.cluster.ring.cluster()),
+            cluster: uuid_bytes(self.quorum.ring.cluster()),
             epoch: installed.view.epoch(),
             first_token: first.0,
             last_token: last.0,
@@ -160,7 +163,7 @@ impl Coordinator {
             slots: filter.slots.iter().copied().map(u32::from).collect(),
             omits_contents: filter.omits_contents,
         };
-        let page = sync::fetch_page(&self.cluster.peers, member, request).await;
+        let page = sync::fetch_page(&self.quorum.peers, member, request).await;
         let mut page = page.map_err(|error| ReplicaFailure {
             reason: error.to_string(),
             is_storage: matches!(&error, PageError::Call(CallError::Status(status)) if status.code() == Code::Internal),

@@ -8,7 +8,8 @@ use super::QuorumRead;
 use crate::fault_injection;
 use crate::peers::Outage;
 use annulus_proto::uuid_bytes;
-use annulus_proto::v1::{ReadHint, reply, request::Operation};
+use annulus_proto::v1::request::Operation;
+use annulus_proto::v1::{ReadHint, reply};
 use bytes::Bytes;
 use dynamo::preference::MemberIndex;
 use dynamo::quorum::Progress;
@@ -25,12 +26,12 @@ impl QuorumRead {
         if fault_injection::is_enabled("fallbacks-for-live-replicas") {
             return Some(Outage::Confirmed);
         }
-        let peers = &self.cluster.peers;
+        let peers = &self.quorum.peers;
         let unresponsive: Vec<_> = {
             let state = self.state.lock();
             // A replica that cannot read its disk counts as down, so it needs no probe.
             let missing =
-                state.quorum.missing().into_iter().filter(|member| !state.storage_failed.contains(member));
+                state.tally.missing().into_iter().filter(|member| !state.storage_failed.contains(member));
             missing.map(|member| peers.by_index(member)).collect::<Option<_>>()?
         };
         Some(peers.check_outages(&unresponsive).await)
@@ -40,38 +41,38 @@ impl QuorumRead {
     pub(super) async fn query_fallbacks(&self) -> bool {
         let view = &self.installed.view;
         let mut fallbacks = view.fallbacks(view.partition(self.key_read.token));
-        let missing = self.state.lock().quorum.missing();
+        let missing = self.state.lock().tally.missing();
         for replica in missing {
-            while self.state.lock().quorum.progress() != Progress::Done {
+            while self.state.lock().tally.progress() != Progress::Done {
                 let Some(fallback) = fallbacks.next().filter(|_| !self.has_timed_out()) else { return false };
                 if let Some(object) = self.read_hint(fallback, replica).await {
                     let mut state = self.state.lock();
                     // Count the hint as the missing replica's response.
                     state.responses.push((replica, object));
-                    state.quorum.add_response(replica);
+                    state.tally.add_response(replica);
                     state.has_fallbacks = true;
                     break;
                 }
             }
         }
-        self.state.lock().quorum.progress() == Progress::Done
+        self.state.lock().tally.progress() == Progress::Done
     }
 
     /// Returns the hints that `fallback` stores for the key. Up to version 0.9.0, it returns only the one for the `target` replica.
     /// Returns empty bytes if the fallback has no hint, and `None` if it cannot be read.
     async fn read_hint(&self, fallback: MemberIndex, target: MemberIndex) -> Option<Bytes> {
-        let (cluster, key_read) = (&self.cluster, &self.key_read);
+        let (quorum, key_read) = (&self.quorum, &self.key_read);
         // Hints are stored under their target's incarnation: the ID of its data directory.
         let incarnation = self.installed.view.member(target)?.incarnation;
         if self.installed.me == Some(fallback) {
-            return cluster.replica.hints.read_merged(key_read.token, &key_read.key).await.ok();
+            return quorum.replica.hints.read_merged(key_read.token, &key_read.key).await.ok();
         }
-        let peer = cluster.peers.by_index(fallback).filter(|peer| peer.is_up())?;
+        let peer = quorum.peers.by_index(fallback).filter(|peer| peer.is_up())?;
         let operation = Operation::ReadHint(ReadHint { incarnation: uuid_bytes(incarnation) });
         // The placement epoch is the version of the key's replica list.
         let mut response = pin!(peer.request(key_read.key.clone(), key_read.placement_epoch, operation));
         loop {
-            match timeout(cluster.limits.replica_timeout, &mut response).await {
+            match timeout(quorum.limits.replica_timeout, &mut response).await {
                 Ok(Ok(reply::Result::Found(mut found))) => return found.objects.pop().map(|found| found.object),
                 // The hint may be large, and the next fallback would have an older one, or none.
                 Err(_) if peer.is_sending_parts() && !self.has_timed_out() => {}
@@ -81,6 +82,6 @@ impl QuorumRead {
     }
 
     fn has_timed_out(&self) -> bool {
-        self.started.elapsed() >= self.cluster.limits.request_timeout
+        self.started.elapsed() >= self.quorum.limits.request_timeout
     }
 }

@@ -3,14 +3,18 @@
 //! This covers the two usual cases: r − 1 replicas confirm the local copy, or the first replica returns its copy under a read lease.
 //! Any other key is read on its own, and so is a key whose query fails, stalls, finds a difference or omits it.
 
+use super::KeyRead;
 use super::large::SMALL_BYTES_MAX;
 use super::query::STALL_CHECK_INTERVAL;
-use super::{KeyRead, decode_object};
-use crate::coordinator::{Cluster, Consistency, Coordinator, RequestError};
+use crate::coordinator::Coordinator;
 use crate::peers::{Peer, PeerResult};
+use crate::quorum::QuorumClient;
+use crate::quorum::codec::decode_object;
 use crate::replica::NodeId;
 use crate::ring_state::InstalledRing;
-use annulus_proto::v1::{Found, Read, reply, request::Operation};
+use annulus_proto::v1::request::Operation;
+use annulus_proto::v1::{Found, Read, reply};
+use annulus_store::{Consistency, RequestError};
 use bytes::Bytes;
 use dynamo::object::Object;
 use dynamo::preference::MemberIndex;
@@ -45,7 +49,7 @@ struct Query {
 }
 
 struct Group<'a> {
-    cluster: &'a Arc<Cluster>,
+    quorum: &'a Arc<QuorumClient>,
     installed: Arc<InstalledRing>,
     started: Instant,
     queries: Vec<Query>,
@@ -61,16 +65,16 @@ impl Coordinator {
     }
 
     async fn read_group(&self, keys: &[Bytes], options: Consistency) -> Vec<Result<Object, RequestError>> {
-        let (cluster, uses_local_copies) = (&self.cluster, self.uses_local_copies(options));
-        cluster.replica.wall.settled().await;
-        cluster.replica.prefetch(keys.iter().filter(|_| uses_local_copies)).await;
-        let Ok(installed) = cluster.installed() else { return vec![Err(RequestError::NoRing); keys.len()] };
+        let (quorum, uses_local_copies) = (&self.quorum, self.uses_local_copies(options));
+        quorum.replica.wall.settled().await;
+        quorum.replica.prefetch(keys.iter().filter(|_| uses_local_copies)).await;
+        let Ok(installed) = quorum.installed() else { return vec![Err(RequestError::NoRing); keys.len()] };
         let started = Instant::now();
-        let mut group = Group { cluster, installed, started, queries: Vec::new() };
+        let mut group = Group { quorum, installed, started, queries: Vec::new() };
         let mut start = |position, key: &Bytes| {
-            cluster.check_key(key).ok()?;
+            quorum.check_key(key).ok()?;
             let token = group.installed.view.token(key);
-            let permit = uses_local_copies.then(|| cluster.replica.try_permit(token, key));
+            let permit = uses_local_copies.then(|| quorum.replica.try_permit(token, key));
             let key_read = self.key_read(&group.installed, (token, key), options, permit.flatten());
             match self.read_locally(&group.installed, &key_read) {
                 Some(object) => Some(Progress::Done(Ok(object))),
@@ -108,15 +112,15 @@ impl Coordinator {
 impl Group<'_> {
     /// Adds a key to the queries. Returns `None` if it must be read on its own.
     fn add(&mut self, position: usize, key_read: &KeyRead) -> Option<Progress> {
-        let (cluster, &KeyRead { ref key, token, placement_epoch, needed, .. }) = (self.cluster, key_read);
+        let (quorum, &KeyRead { ref key, token, placement_epoch, needed, .. }) = (self.quorum, key_read);
         let copy = match key_read.read_permit {
             Some(permit) => {
-                Some(cluster.replica.read(permit, |local| local.object(token, key, placement_epoch)).ok()??)
+                Some(quorum.replica.read(permit, |local| local.object(token, key, placement_epoch)).ok()??)
             }
             None if key_read.accepts_lease => None,
             None => return None,
         };
-        let (replicas, peers) = (cluster.peers.ranked(&self.installed.placement(token).preference), needed - 1);
+        let (replicas, peers) = (quorum.peers.ranked(&self.installed.placement(token).preference), needed - 1);
         let queries: SmallVec<[usize; 2]> =
             replicas.into_iter().filter_map(|member| self.query_for(member)).take(peers).collect();
         if queries.len() < peers || (copy.is_none() && !self.queries[*queries.first()?].expects_lease) {
@@ -125,7 +129,7 @@ impl Group<'_> {
         for index in queries {
             let query = &mut self.queries[index];
             if key_read.is_lease_eligible {
-                cluster.record_lease_miss(&query.peer);
+                quorum.record_lease_miss(&query.peer);
             }
             query.read.accepts_lease |= copy.is_none();
             if copy.is_none() || query.keys.is_empty() {
@@ -143,9 +147,9 @@ impl Group<'_> {
             return None;
         }
         self.queries.iter().position(|query| query.member == member).or_else(|| {
-            let peer = self.cluster.peers.by_index(member).filter(|peer| peer.is_up())?;
+            let peer = self.quorum.peers.by_index(member).filter(|peer| peer.is_up())?;
             let expects_lease =
-                peer.supports_groups() && self.cluster.lease_predictor.predicts_lease(member, self.started);
+                peer.supports_groups() && self.quorum.lease_predictor.predicts_lease(member, self.started);
             self.queries.push(Query { member, peer, expects_lease, read: Read::default(), keys: SmallVec::new() });
             Some(self.queries.len() - 1)
         })
@@ -159,7 +163,7 @@ impl Group<'_> {
             let Some(epoch) = read.items.iter().map(|item| item.placement_epoch).max() else { continue };
             let no_key = Bytes::new();
             if query
-                .includes_all(self.cluster, &self.cluster.lease_holders(query.keys.iter().map(|&(_, slot)| slot)))
+                .includes_all(self.quorum, &self.quorum.lease_holders(query.keys.iter().map(|&(_, slot)| slot)))
                 && let Ok(response) = query.peer.start_request(no_key, epoch, Operation::Read(read))
             {
                 sent.push((index, response));
@@ -168,7 +172,7 @@ impl Group<'_> {
         for (index, response) in sent {
             let query = &self.queries[index];
             let Some(found) = self.wait_for(&query.peer, response).await else { continue };
-            if query.includes_all(self.cluster, &found.lease_holders) {
+            if query.includes_all(self.quorum, &found.lease_holders) {
                 query.record(self, found, keys, reads);
             }
         }
@@ -187,7 +191,7 @@ impl Group<'_> {
                 Ok(Ok(reply::Result::Found(found))) => return Some(found),
                 Err(_)
                     if peer.health().stalled_for() < STALL_CHECK_INTERVAL
-                        && waited < self.cluster.limits.replica_timeout / 2 => {}
+                        && waited < self.quorum.limits.replica_timeout / 2 => {}
                 _ => return None,
             }
         }
@@ -196,13 +200,13 @@ impl Group<'_> {
 
 impl Query {
     /// Whether only this node and the peer hold leases. Another holder may lack a write that both have, and then needs a write-back.
-    fn includes_all(&self, cluster: &Cluster, lease_holders: &[NodeId]) -> bool {
-        lease_holders.iter().all(|&holder| holder == self.peer.node_id() || holder == cluster.ring.node_id())
+    fn includes_all(&self, quorum: &QuorumClient, lease_holders: &[NodeId]) -> bool {
+        lease_holders.iter().all(|&holder| holder == self.peer.node_id() || holder == quorum.ring.node_id())
     }
 
     fn record(
         &self,
-        &Group { cluster, started, .. }: &Group<'_>,
+        &Group { quorum, started, .. }: &Group<'_>,
         found: Found,
         keys: &[Bytes],
         reads: &mut [Progress],
@@ -213,7 +217,7 @@ impl Query {
             let object = objects.next_if(|found| found.index == index);
             let Progress::Awaiting { copy, peers } = &mut reads[position] else { continue };
             if copy.is_none() {
-                cluster.lease_predictor.record(self.member, is_leased, started);
+                quorum.lease_predictor.record(self.member, is_leased, started);
             }
             match (&copy, object) {
                 (Some(_), None) => {}
@@ -222,7 +226,7 @@ impl Query {
             }
             *peers -= 1;
             if let Some(Ok(object)) = copy.take_if(|_| *peers == 0).map(decode_object) {
-                reads[position] = Progress::Done(Ok(cluster.replica.without_flushed(&keys[position], object)));
+                reads[position] = Progress::Done(Ok(quorum.replica.without_flushed(&keys[position], object)));
             }
         }
     }

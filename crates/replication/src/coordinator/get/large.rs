@@ -21,7 +21,7 @@ impl QuorumRead {
     /// replica's index in the ring, and `peer` is the connection to it. A background task sends the request once the stream has
     /// capacity. Meanwhile, the replica counts as not having responded.
     pub(super) fn fetch_large(self: Arc<Self>, member: MemberIndex, peer: Arc<Peer>, bytes: u64) {
-        let deadline = self.started + self.cluster.limits.request_timeout;
+        let deadline = self.started + self.quorum.limits.request_timeout;
         // A weak reference, so that nothing is fetched for a client that already has its reply or has disconnected.
         let weak_read = Arc::downgrade(&self);
         tokio::spawn(async move {

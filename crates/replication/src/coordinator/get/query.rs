@@ -3,13 +3,15 @@
 
 use super::summary::Wanted;
 use super::{KeyRead, QuorumRead, State, large};
-use crate::coordinator::attempt::AttemptError;
-use crate::coordinator::{Cluster, Consistency, RequestError};
 use crate::fault_injection;
 use crate::peers::{Outage, Peer, PeerError, PeerResult, RESENDS_MAX};
+use crate::quorum::QuorumClient;
+use crate::quorum::attempt::AttemptError;
 use crate::replica::{HashedValue, ReplicaError};
 use crate::ring_state::InstalledRing;
-use annulus_proto::v1::{Found, Read, failure, read, reply, request::Operation};
+use annulus_proto::v1::request::Operation;
+use annulus_proto::v1::{Found, Read, failure, read, reply};
+use annulus_store::{Consistency, RequestError};
 use bytes::Bytes;
 use dynamo::preference::MemberIndex;
 use dynamo::quorum::{Progress, ReadQuorum};
@@ -34,21 +36,21 @@ enum Role {
 
 impl QuorumRead {
     pub(super) fn start(
-        cluster: &Arc<Cluster>,
+        quorum: &Arc<QuorumClient>,
         installed: Arc<InstalledRing>,
         key_read: KeyRead,
         options: Consistency,
         started: Option<Instant>,
     ) -> Arc<Self> {
         // Take the guard before reading anything. The read may see a deleted value, whose tombstone must outlive read repair.
-        let (operation, now) = (cluster.replica.grace_period_guard(), Instant::now());
+        let (operation, now) = (quorum.replica.grace_period_guard(), Instant::now());
         let KeyRead { token, needed, read_permit, nearby, .. } = key_read;
         let list = &installed.placement(token).preference;
-        let mut unqueried = cluster.peers.ranked(list);
+        let mut unqueried = quorum.peers.ranked(list);
         unqueried.retain(|member| installed.me != Some(*member));
         unqueried.sort_by_key(|&member| nearby != Some(member));
         let mut state = State {
-            quorum: ReadQuorum::new(list, needed),
+            tally: ReadQuorum::new(list, needed),
             unqueried,
             first_queried: None,
             expects_lease: false,
@@ -68,36 +70,33 @@ impl QuorumRead {
             waker: None,
         };
         let local_copy = installed.me.zip(read_permit).and_then(|(me, permit)| {
-            match cluster
-                .replica
-                .read(permit, |local| local.object(token, &key_read.key, key_read.placement_epoch))
+            match quorum.replica.read(permit, |local| local.object(token, &key_read.key, key_read.placement_epoch))
             {
                 Ok(Some(copy)) => {
-                    state.lease_holders = cluster.replica.read_leases.holders(token.slot(), Instant::now());
+                    state.lease_holders = quorum.replica.read_leases.holders(token.slot(), Instant::now());
                     state.responses.push((me, copy.value.clone()));
-                    state.quorum.add_response(me);
+                    state.tally.add_response(me);
                     return Some(copy);
                 }
                 // After a failed commit, restart the read as after a ring change.
                 Ok(None) | Err(ReplicaError::RingChanged | ReplicaError::RingBehind) => {
-                    state.newer_epoch = Some(cluster.ring.epoch());
+                    state.newer_epoch = Some(quorum.ring.epoch());
                 }
                 Err(error) => {
                     state.failures.push(format!("this node ({error})"));
                     state.storage_failed.push(me);
-                    state.quorum.add_failure(me);
+                    state.tally.add_failure(me);
                 }
             }
             None
         });
         let sloppy = installed.view.ring().quorums.sloppy;
         let quorum_read = Arc::new(Self {
-            cluster: cluster.clone(),
+            quorum: quorum.clone(),
             installed,
             key_read,
             started: now
-                - started
-                    .map_or(Duration::ZERO, |started| (now - started).min(cluster.limits.replica_timeout / 2)),
+                - started.map_or(Duration::ZERO, |started| (now - started).min(quorum.limits.replica_timeout / 2)),
             sloppy: sloppy && (!options.strict || fault_injection::is_enabled("strict-ignored-by-reads")),
             local_copy,
             state: Mutex::new(state),
@@ -109,7 +108,7 @@ impl QuorumRead {
 
     fn send_first_queries(self: &Arc<Self>) {
         let (mut state, KeyRead { needed, accepts_lease, .. }) = (self.state.lock(), &self.key_read);
-        let is_likely_leased = |member| self.cluster.lease_predictor.predicts_lease(member, self.started);
+        let is_likely_leased = |member| self.quorum.lease_predictor.predicts_lease(member, self.started);
         for _ in state.responses.len()..*needed {
             state.expects_lease = *accepts_lease && state.first_queried.is_some_and(is_likely_leased);
             if !state.expects_lease {
@@ -128,7 +127,7 @@ impl QuorumRead {
 
     /// Waits until enough replicas have responded. If a replica stalls, queries an additional replica.
     pub(super) async fn wait_for_quorum(self: &Arc<Self>) -> Result<(), AttemptError> {
-        let limits = &self.cluster.limits;
+        let limits = &self.quorum.limits;
         let deadline = self.started + limits.request_timeout;
         let mut next_check = self.started;
         while next_check < deadline {
@@ -169,7 +168,7 @@ impl QuorumRead {
             if let Some(epoch) = state.newer_epoch {
                 return Poll::Ready(Err(AttemptError::RingChanged(epoch)));
             }
-            match state.quorum.progress() {
+            match state.tally.progress() {
                 Progress::Done => Poll::Ready(Ok(())),
                 _ if state.is_leased => Poll::Ready(Ok(())),
                 _ if state.outstanding == 0 => Poll::Ready(Err(state.unavailable().into())),
@@ -186,7 +185,7 @@ impl QuorumRead {
     /// about to reconnect.
     fn query_next(self: &Arc<Self>, state: &mut State, role: Role) {
         let Some(&first) = state.unqueried.first() else { return };
-        let peers = &self.cluster.peers;
+        let peers = &self.quorum.peers;
         let if_up = |(index, &member): (usize, &MemberIndex)| {
             Some((index, peers.by_index(member).filter(|peer| peer.is_up())?))
         };
@@ -200,7 +199,7 @@ impl QuorumRead {
         };
         if self.key_read.is_lease_eligible {
             // With a lease from this peer, the query would be unnecessary. After repeated misses, the coordinator requests a lease.
-            self.cluster.record_lease_miss(&peer);
+            self.quorum.record_lease_miss(&peer);
         }
         let (quorum_read, queried) = (self.clone(), peer.clone());
         let on_reply = move |response| match response {
@@ -213,7 +212,7 @@ impl QuorumRead {
                 Read { accepts_summary: true, accepts_lease: false, ..self.request() }
             }
             (Wanted::Reply(command), Role::Content) if state.first_queried.is_none() => {
-                let now_ms = self.cluster.replica.now_ms();
+                let now_ms = self.quorum.replica.now_ms();
                 Read { accepts_summary: true, command: command.clone(), now_ms, ..self.request() }
             }
             _ => self.request(),
@@ -251,7 +250,7 @@ impl QuorumRead {
     /// Records that a member has failed, and queries the next one.
     fn record_failure(self: &Arc<Self>, state: &mut State, member: MemberIndex, reason: &dyn std::fmt::Display) {
         state.failures.push(format!("{} ({reason})", self.installed.name(member)));
-        state.quorum.add_failure(member);
+        state.tally.add_failure(member);
         self.query_next(state, Role::Content);
     }
 
@@ -270,7 +269,7 @@ impl QuorumRead {
         let accepts_lease = self.key_read.accepts_lease;
         let is_leased = accepts_lease && matches!(&response, Ok(reply::Result::Found(found)) if found.is_leased);
         if accepts_lease && state.first_queried == Some(member) {
-            self.cluster.lease_predictor.record(member, is_leased, self.started);
+            self.quorum.lease_predictor.record(member, is_leased, self.started);
         }
         if state.is_leased {
             return;
@@ -294,7 +293,7 @@ impl QuorumRead {
                     }
                 }
                 state.lease_holders.extend(found.lease_holders);
-                state.quorum.add_response(member);
+                state.tally.add_response(member);
             }
             Ok(reply::Result::StaleEpoch(stale)) => state.newer_epoch = Some(stale.epoch),
             Ok(reply::Result::Failure(failure)) => {
@@ -318,7 +317,7 @@ impl QuorumRead {
         let decided = state.is_leased
             || state.newer_epoch.is_some()
             || state.outstanding == 0
-            || state.quorum.progress() == Progress::Done;
+            || state.tally.progress() == Progress::Done;
         if let Some(waker) = state.waker.take_if(|_| decided) {
             drop(state);
             waker.wake();
@@ -337,7 +336,7 @@ impl State {
     fn unavailable(&self) -> RequestError {
         RequestError::Unavailable {
             got: self.responses.len() + self.summaries.len(),
-            need: self.quorum.needed(),
+            need: self.tally.needed(),
             missing: self.failures.join(", "),
         }
     }

@@ -5,10 +5,12 @@
 //! node with a read lease on the key (Attiya, Bar-Noy and Dolev, "Sharing Memory Robustly in Message-Passing Systems", 1995). Other
 //! differences are repaired in the background.
 
-use super::{KeyRead, QuorumRead, decode_error, decode_object};
-use crate::coordinator::RequestError;
-use crate::coordinator::replicate::Replication;
-use annulus_proto::v1::{found, request::Operation};
+use super::{KeyRead, QuorumRead};
+use crate::quorum::codec::{decode_error, decode_object};
+use crate::quorum::replicate::Replication;
+use annulus_proto::v1::found;
+use annulus_proto::v1::request::Operation;
+use annulus_store::RequestError;
 use bytes::Bytes;
 use dynamo::object::{CodecError, Object};
 use dynamo::preference::MemberIndex;
@@ -74,13 +76,13 @@ impl QuorumRead {
         if (!stale.is_empty() || responses.is_lease_holder_missing) && self.installed.me.is_some() {
             let encoded = object.encode();
             if responses.is_strict && object.is_winner_plain_write() {
-                write_back = Some(Replication::write_back(&self.cluster, &self.installed, key, encoded));
+                write_back = Some(Replication::write_back(&self.quorum, &self.installed, key, encoded));
             } else {
                 stale.into_iter().for_each(|member| self.repair(member, encoded.clone()));
             }
         }
         // Hide the values that `FLUSHDB` or `FLUSHALL` has deleted, but that are still stored.
-        let object = self.cluster.replica.without_flushed(key, object);
+        let object = self.quorum.replica.without_flushed(key, object);
         if let Some(write_back) = write_back {
             Box::pin(write_back.wait_for_write_back()).await?;
         }
@@ -93,12 +95,12 @@ impl QuorumRead {
         // The guard delays tombstone collection until the repair ends, so that the repair cannot resurrect a deleted key.
         let (key, guard) = (key.clone(), self.operation.clone());
         if self.installed.me == Some(member) {
-            let replica = self.cluster.replica.clone();
+            let replica = self.quorum.replica.clone();
             tokio::spawn(async move {
                 let _ = replica.merge(token, &key, merged, placement_epoch).await;
                 drop(guard);
             });
-        } else if let Some(peer) = self.cluster.peers.by_index(member) {
+        } else if let Some(peer) = self.quorum.peers.by_index(member) {
             // Ignore errors: anti-entropy repairs a replica that is unreachable now. `placement_epoch` lets the replica reject the
             // write if the key's replicas have changed.
             let _ = peer.send(key, placement_epoch, Operation::Store(merged), |_| drop(guard));

@@ -3,12 +3,14 @@
 //!
 //! If the hashes differ, or a write-back may be needed, the read is repeated with whole objects.
 
+use super::QuorumRead;
 use super::large::SMALL_BYTES_MAX;
 use super::repair::Responses;
-use super::{QuorumRead, decode_object};
 use crate::coordinator::Coordinator;
+use crate::quorum::codec::decode_object;
 use crate::replica::{HashedValue, Replica, storage_key};
-use annulus_proto::v1::{Read, found::Summary};
+use annulus_proto::v1::Read;
+use annulus_proto::v1::found::Summary;
 use annulus_store::{Objects, Snapshot, is_page, placeholder_actor, referenced_collections};
 use bytes::Bytes;
 use dynamo::anti_entropy::item_hash;
@@ -16,7 +18,8 @@ use dynamo::hlc::Hlc;
 use dynamo::object::Object;
 use dynamo::token::slot;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
 
 /// An object below this size is returned whole, which also saves the second read if copies differ.
 const SUMMARIZED_BYTES_MIN: usize = 256;
@@ -73,7 +76,7 @@ impl Coordinator {
         copy: HashedValue,
         Read { command, now_ms, .. }: &Read,
     ) -> Option<Summary> {
-        let (replica, bytes) = (&self.cluster.replica, copy.value.len());
+        let (replica, bytes) = (&self.quorum.replica, copy.value.len());
         if command.is_empty() {
             return (bytes >= SUMMARIZED_BYTES_MIN).then(|| Summary { hash: copy.hash, ..Summary::default() });
         }
@@ -93,7 +96,7 @@ impl Coordinator {
         }
         let snapshot = Snapshot { objects, slot: Some(slot(key)), write_context };
         let is_slow = bytes > SMALL_BYTES_MAX || (has_pages && replica.reader().is_slow());
-        let reply = Box::pin(self.transactions.run_read(command, snapshot, is_slow)).await?;
+        let reply = Box::pin(self.transactions.programs.run_read(command, snapshot, is_slow)).await?;
         Some(Summary { hash: copy.hash, reply, flushed: flushed.0 })
     }
 }
@@ -113,7 +116,7 @@ impl QuorumRead {
             return Conclusion::NeedsObjects;
         }
         // A responder reports the flushes that it knows before its response, and the executing replica may have missed one.
-        let is_current = |summary: &&Summary| Hlc(summary.flushed) >= self.cluster.replica.flush_time_of(key);
+        let is_current = |summary: &&Summary| Hlc(summary.flushed) >= self.quorum.replica.flush_time_of(key);
         let executed = summaries.iter().map(|(_, summary)| summary).find(|summary| !summary.reply.is_empty());
         if let Some(summary) = executed.filter(is_current).filter(|_| !responses.may_need_write_back()) {
             return Conclusion::Reply(summary.reply.clone());

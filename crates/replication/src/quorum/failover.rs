@@ -1,0 +1,84 @@
+//! Lets a request give up on a replica that is sick, but still connected.
+//!
+//! A request moves only when the [ranking](dynamo::ranking) has moved. If each sender tried the next replica on its own, a healthy
+//! leader would be preempted whenever a transaction failed for another reason.
+
+use super::{QuorumClient, preference_list};
+use annulus_store::RequestError;
+use dynamo::preference::MemberIndex;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+/// How long a request waits even for a replica that has been demoted, because a second copy would preempt the first.
+const PATIENCE: Duration = Duration::from_millis(500);
+/// How long a replica may take to report the fault that has made a request fail.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_millis(50);
+
+impl QuorumClient {
+    /// Awaits a request to a replica of a slot. Returns `None` if that replica is demoted meanwhile, and does not reply soon.
+    pub(crate) async fn unless_demoted<T>(
+        &self,
+        replica: MemberIndex,
+        slot: u16,
+        request: impl Future<Output = T>,
+    ) -> Option<T> {
+        // A replica that was already demoted is a last resort.
+        let was_demoted = self.is_demoted(replica, slot);
+        let demoted = async {
+            sleep(PATIENCE).await;
+            while !self.is_demoted(replica, slot) {
+                sleep(CHECK_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            reply = request => Some(reply),
+            () = demoted, if !was_demoted => None,
+        }
+    }
+
+    /// Whether a request that has failed on the leader of a slot should be retried, because another replica takes over. Returns
+    /// immediately if the other replicas have no majority either.
+    pub(crate) async fn may_fail_over(&self, leader: MemberIndex, slot: u16, error: &RequestError) -> bool {
+        let deadline = Instant::now() + REPORT_TIMEOUT;
+        while matches!(error, RequestError::Unavailable { .. } | RequestError::Storage(_))
+            && self.has_majority_without(leader, slot)
+            && Instant::now() < deadline
+        {
+            if self.is_demoted(leader, slot) {
+                return true;
+            }
+            sleep(CHECK_INTERVAL).await;
+        }
+        false
+    }
+
+    /// Completes once all peers have been found to be down.
+    pub(crate) async fn wait_until_cut_off(&self) {
+        sleep(PATIENCE).await;
+        while self.peers.all().iter().any(|peer| peer.is_up()) {
+            sleep(CHECK_INTERVAL).await;
+        }
+    }
+
+    /// Whether a majority of a slot's replicas is up, not counting `excluded`.
+    pub(crate) fn has_majority_without(&self, excluded: MemberIndex, slot: u16) -> bool {
+        let Some(installed) = self.ring.load() else { return false };
+        let list = preference_list(&installed, slot);
+        let up = list.iter().filter(|&&member| member != excluded && self.peers.is_up(&installed, member));
+        up.count() > list.len() / 2
+    }
+
+    /// Whether a replica is down or has a higher penalty than the first, and the slot can do without it.
+    pub(crate) fn is_demoted(&self, replica: MemberIndex, slot: u16) -> bool {
+        let is_demoted = |installed: &_| {
+            let list = preference_list(installed, slot);
+            let first = self.peers.first_replica(installed, list).filter(|&first| first != replica)?;
+            let ranking = self.peers.ranking();
+            let is_worse = ranking.penalty(list, replica) > ranking.penalty(list, first);
+            Some((is_worse || !self.peers.is_up(installed, replica)) && self.has_majority_without(replica, slot))
+        };
+        self.ring.with_current(is_demoted).flatten().unwrap_or(false)
+    }
+}

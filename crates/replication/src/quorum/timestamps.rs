@@ -1,0 +1,254 @@
+//! Tracks the timestamp of one plain write across its *attempts*: the first try and each retry, locally or on another replica.
+//!
+//! Each attempt has a [`TimestampMode`], whose rules are in `dynamo::timestamping`.
+
+mod legacy;
+
+use crate::fault_injection;
+use crate::replica::{PROPOSAL_AGE_MAX_MS, Replica, SKEW_TOLERANCE_MS};
+use annulus_store::RequestError;
+use annulus_store::config::Limits;
+use dynamo::hlc::{Hlc, Span};
+use dynamo::object::Payload;
+use dynamo::timestamping::TimestampMode;
+use legacy::Spans;
+use parking_lot::Mutex;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// How far the tombstone of a missing key is backdated, in milliseconds. A write that no replica has stored yet gets a later timestamp.
+pub(crate) const BACKDATING_MS: u64 = PROPOSAL_AGE_MAX_MS + SKEW_TOLERANCE_MS;
+/// Number of rejections after which a deletion's timestamp becomes final. For other writes, the number is one. A deletion gets more
+/// proposals, because with a final timestamp it may be superseded, and then cannot report whether the key existed.
+const DELETION_PROPOSALS_MAX: u8 = 32;
+/// A proposal that has arrived too late counts as this many, so that a deletion gets two such proposals.
+const LATE_PROPOSAL_WEIGHT: u8 = DELETION_PROPOSALS_MAX / 2;
+/// The value of `proposals_left` for a timestamp that was chosen elsewhere: by the forwarding node, or for the whole command.
+const NO_PROPOSALS: u8 = 0;
+
+/// Determines the timestamp that the next attempt of a write may use.
+#[derive(Debug)]
+pub(crate) struct Timestamps(Mutex<State>);
+
+/// The final timestamp that several writes of one command share.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct SharedTimestamp {
+    pub(crate) timestamp: Hlc,
+    pub(crate) chosen_at: Instant,
+}
+
+#[derive(Debug)]
+enum State {
+    /// From data level 5: an attempt whose outcome is unknown is retried with the same timestamp.
+    Single(Single),
+    /// Below data level 5, and for writes that were forwarded with a span: each attempt uses a later span than the previous one.
+    Spans(Spans),
+}
+
+/// A write that has a single timestamp.
+#[derive(Debug)]
+struct Single {
+    /// The mode is `Within` until this node chooses the timestamp. The node does so at the latest when it forwards the write or
+    /// runs the write as a transaction.
+    mode: TimestampMode,
+    /// A lower bound on the time at which the timestamp was chosen, so that the timestamp's age is never underestimated.
+    chosen_at: Instant,
+    /// Number of proposals that may still be rejected before the timestamp becomes final.
+    proposals_left: u8,
+    /// Whether the latest attempt has started, and is not known to have ended.
+    is_in_flight: bool,
+    /// Whether the outcome of an attempt before the latest one is unknown.
+    may_be_applied: bool,
+}
+
+impl Timestamps {
+    /// Creates the state for a client's write. `shared` is set if the write is one of several in a command that share a timestamp.
+    pub(crate) fn new(replica: &Replica, payload: &Payload, shared: Option<SharedTimestamp>) -> Self {
+        if !replica.uses_single_timestamp() {
+            // The default mode is `Within` an unbounded span, so this selects `State::Spans`.
+            return Self::received(TimestampMode::default());
+        }
+        let proposals_left = if *payload == Payload::Tombstone { DELETION_PROPOSALS_MAX } else { 1 };
+        Self(Mutex::new(State::Single(match shared {
+            Some(shared) => Single {
+                chosen_at: shared.chosen_at,
+                ..Single::new(TimestampMode::Final(shared.timestamp), NO_PROPOSALS)
+            },
+            None => Single::new(TimestampMode::default(), proposals_left),
+        })))
+    }
+
+    /// Creates the state for a write that another node has forwarded. Only that node may change its timestamp.
+    pub(crate) fn received(mode: TimestampMode) -> Self {
+        Self(Mutex::new(match mode {
+            TimestampMode::Within(span) => State::Spans(Spans::new(span)),
+            mode => State::Single(Single::new(mode, NO_PROPOSALS)),
+        }))
+    }
+
+    /// Returns the timestamp constraints for a local attempt.
+    pub(crate) fn local_mode(&self) -> TimestampMode {
+        match &*self.0.lock() {
+            State::Single(single) => single.effective_mode(),
+            State::Spans(spans) => TimestampMode::Within(spans.remaining()),
+        }
+    }
+
+    /// Returns the timestamp constraints for an attempt whose outcome may remain unknown. The attempt counts as in flight until
+    /// [`Timestamps::record_attempt_ended`] is called.
+    pub(crate) fn start_attempt(&self, replica: &Replica, limits: &Limits) -> TimestampMode {
+        match &mut *self.0.lock() {
+            State::Single(single) => {
+                if single.mode.timestamp().is_none() {
+                    let no_lower_bound = Hlc::default();
+                    single.mode = TimestampMode::Proposed(replica.write_timestamp(no_lower_bound));
+                }
+                let mode = single.effective_mode();
+                // If the previous attempt is still in flight, its outcome stays unknown.
+                single.may_be_applied |= std::mem::replace(&mut single.is_in_flight, true);
+                mode
+            }
+            State::Spans(spans) => TimestampMode::Within(spans.start_attempt(replica, limits)),
+        }
+    }
+
+    /// Records that the in-flight attempt has ended, and will not be executed later.
+    pub(crate) fn record_attempt_ended(&self) {
+        match &mut *self.0.lock() {
+            State::Single(single) => single.is_in_flight = false,
+            State::Spans(spans) => spans.record_attempt_ended(),
+        }
+    }
+
+    /// Whether the write may have taken effect with its single timestamp, which therefore must not change.
+    pub(crate) fn may_be_applied(&self) -> bool {
+        matches!(&*self.0.lock(), State::Single(single) if single.may_be_applied || single.is_in_flight)
+    }
+
+    /// Returns the age of the write's single timestamp.
+    pub(crate) fn age(&self) -> Duration {
+        if let State::Single(single) = &*self.0.lock() { single.chosen_at.elapsed() } else { Duration::ZERO }
+    }
+
+    /// Checks a successful attempt against the clock of the node that responded.
+    ///
+    /// # Errors
+    /// Fails if a proposed timestamp was retried as final, and the clock that chose it was more than `SKEW_TOLERANCE_MS` behind
+    /// `peer_clock`. No replica is known to have checked that timestamp, so it may be too early. This write may then have been
+    /// wrongly superseded by an older write: one that was already acknowledged when this write started.
+    pub(crate) fn check_skew(&self, replica: &Replica, peer_clock: Hlc) -> Result<(), RequestError> {
+        if matches!(&*self.0.lock(), State::Single(single) if single.may_be_too_early(peer_clock)) {
+            replica.observe(peer_clock);
+            return Err(outcome_unknown());
+        }
+        Ok(())
+    }
+
+    /// Chooses a new timestamp after `latest`, which a replica has returned with its rejection.
+    ///
+    /// # Errors
+    /// Fails if the write may already have taken effect, because it must not take effect twice.
+    pub(crate) fn record_rejection(&self, replica: &Replica, latest: Hlc) -> Result<(), RequestError> {
+        if self.may_be_applied() {
+            return Err(outcome_unknown());
+        }
+        match &mut *self.0.lock() {
+            State::Single(single) => {
+                let timestamp = replica.write_timestamp_near(latest);
+                // Replicas also reject a proposal that is older than `PROPOSAL_AGE_MAX_MS`. The cause, a delay or a slow clock,
+                // may affect the next proposals too, so the timestamp becomes final sooner.
+                let was_too_old =
+                    single.mode.timestamp().is_some_and(|old| old.plus_ms(PROPOSAL_AGE_MAX_MS) < latest);
+                let weight = if was_too_old { LATE_PROPOSAL_WEIGHT } else { 1 };
+                (single.proposals_left, single.chosen_at) =
+                    (single.proposals_left.saturating_sub(weight), Instant::now());
+                let is_final = single.proposals_left == 0;
+                single.mode =
+                    if is_final { TimestampMode::Final(timestamp) } else { TimestampMode::Proposed(timestamp) };
+            }
+            State::Spans(spans) => spans.record_rejection(latest),
+        }
+        Ok(())
+    }
+}
+
+impl Single {
+    fn new(mode: TimestampMode, proposals_left: u8) -> Self {
+        Self { mode, chosen_at: Instant::now(), proposals_left, is_in_flight: false, may_be_applied: false }
+    }
+
+    /// Whether no replica has checked the timestamp, and it lags a peer's clock by more than its age explains. The current time of
+    /// the local clock says nothing about that, because any message since then may have advanced it.
+    fn may_be_too_early(&self, peer_clock: Hlc) -> bool {
+        let TimestampMode::Proposed(timestamp) = self.mode else { return false };
+        let age_ms = self.chosen_at.elapsed().as_millis() as u64;
+        self.may_be_applied && timestamp.plus_ms(age_ms + SKEW_TOLERANCE_MS) < peer_clock
+    }
+
+    /// Returns the mode for the next attempt. A proposed timestamp is sent as final if an earlier attempt may have applied it.
+    fn effective_mode(&self) -> TimestampMode {
+        match self.mode {
+            TimestampMode::Proposed(timestamp) if self.may_be_applied || self.is_in_flight => {
+                TimestampMode::Final(timestamp)
+            }
+            mode => mode,
+        }
+    }
+}
+
+/// Returns the error for a write whose outcome is unknown, and that cannot be retried.
+pub(crate) fn outcome_unknown() -> RequestError {
+    let missing = String::from("no replica acknowledged the write; it may have taken effect");
+    RequestError::Unavailable { got: 0, need: 1, missing }
+}
+
+/// The fields that carry a [`TimestampMode`] in the peer requests `Coordinate` and `Transact`. Zero means unset. If `timestamp` is
+/// unset, the mode is `Within` the span from `after` to `until`.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct TimestampFields {
+    pub(crate) after: u64,
+    pub(crate) until: u64,
+    pub(crate) timestamp: u64,
+    pub(crate) is_final: bool,
+}
+
+impl From<TimestampMode> for TimestampFields {
+    fn from(mode: TimestampMode) -> Self {
+        match mode {
+            TimestampMode::Within(Span { after, until }) => {
+                Self { after: after.0, until: until.unwrap_or_default().0, ..Self::default() }
+            }
+            TimestampMode::Proposed(Hlc(timestamp)) => Self { timestamp, ..Self::default() },
+            TimestampMode::Final(Hlc(timestamp)) => Self { timestamp, is_final: true, ..Self::default() },
+        }
+    }
+}
+
+impl From<TimestampFields> for TimestampMode {
+    fn from(TimestampFields { after, until, timestamp, is_final }: TimestampFields) -> Self {
+        match (timestamp, is_final) {
+            // A deliberate bug, which tests enable to check that they detect it.
+            _ if fault_injection::is_enabled("timestamp-bounds-ignored") => Self::default(),
+            (0, _) => Self::Within(Span { after: Hlc(after), until: (until > 0).then_some(Hlc(until)) }),
+            (_, false) => Self::Proposed(Hlc(timestamp)),
+            (_, true) => Self::Final(Hlc(timestamp)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_retried_timestamp_may_lag_a_peer_only_by_its_age() {
+        let timestamp = Hlc::from_wall(1_000_000);
+        let first = Single::new(TimestampMode::Proposed(timestamp), 1);
+        tokio::time::sleep(Duration::from_millis(750)).await;
+        let limit = timestamp.plus_ms(750 + SKEW_TOLERANCE_MS);
+        assert!(!first.may_be_too_early(limit.plus_ms(10)), "the replica checks a first attempt");
+        let retried = Single { may_be_applied: true, ..first };
+        assert!(!retried.may_be_too_early(limit));
+        assert!(retried.may_be_too_early(limit.plus_ms(10)));
+    }
+}

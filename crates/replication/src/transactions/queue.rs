@@ -1,0 +1,327 @@
+//! The queue of transactions at a hash slot's leader, and the task that executes them.
+//!
+//! A transaction is queued in its home slot, and locks any other slots that it needs. Those slots store its writes as *intents*, which
+//! take effect only if the home slot commits.
+//!
+//! `fault_injection::is_enabled` is false in production. It enables deliberate bugs that the simulation must detect.
+
+use super::batch::{BATCH_BYTES_MAX, Batch};
+use super::error::{BallotError, Blocked};
+use super::home::Locks;
+use super::lock::SlotLock;
+use super::placement::SlotPlacement;
+use super::request::{OTHER_SLOTS_MAX, QueuedTransaction};
+use super::{Transaction, Transactions, back_off, extra_timeout, unavailable, uncertain};
+use crate::fault_injection;
+use crate::quorum::attempt::{AttemptError, RETRY_DELAY};
+use annulus_store::{RequestError, read_set_too_large};
+use bytes::Bytes;
+use dynamo::token::slot;
+use dynamo::transaction::Receipts;
+use parking_lot::Mutex;
+use std::collections::{BTreeSet, HashSet, VecDeque};
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep, timeout_at};
+
+/// Maximum number of queued transactions per slot.
+const QUEUE_LENGTH_MAX: usize = 10_000;
+/// Maximum number of transactions in a batch.
+const BATCH_LENGTH_MAX: usize = 1000;
+
+/// This node's leader state for one hash slot.
+#[derive(Default)]
+pub(super) struct Slot {
+    queue: Mutex<Queue>,
+    /// Held while a batch of this slot executes, or while a batch of another slot uses this slot.
+    pub(super) lock: SlotLock,
+    /// The slot's receipts, which are valid only during a ballot. Acknowledgements remove receipts without waiting for `lock`.
+    pub(super) receipts: Mutex<Receipts>,
+}
+
+#[derive(Default)]
+struct Queue {
+    waiting: VecDeque<QueuedTransaction>,
+    /// Whether a task is waiting for `Slot::lock` to run the next batch. At most one such task waits. If there were many, they
+    /// could starve the batches of other slots that also need the lock.
+    is_scheduled: bool,
+    /// The transactions of this slot do not time out before this instant. A batch sets it if the batch locks more than
+    /// `OTHER_SLOTS_MAX` other slots, which is slow.
+    busy_until: Option<Instant>,
+}
+
+impl Queue {
+    /// Dequeues the transactions for the next batch, and drops those whose clients no longer wait.
+    fn take_batch(&mut self) -> Vec<QueuedTransaction> {
+        let (mut bytes, mut keys, mut slots) = (0, HashSet::new(), HashSet::new());
+        let Some(first) = self.waiting.front() else { return Vec::new() };
+        let length_max = if first.needs_own_batch { 1 } else { BATCH_LENGTH_MAX };
+        // The first transaction always fits, so the usual queue of one needs no accounting.
+        let batch = self.waiting.iter().take(length_max).take_while(|request| {
+            if self.waiting.len() == 1 {
+                return true;
+            }
+            slots.extend(request.other_slots.iter().copied());
+            let is_first = keys.is_empty();
+            let is_compatible =
+                request.transaction.required_acks == first.transaction.required_acks && !request.needs_own_batch;
+            let fits = is_compatible && bytes <= BATCH_BYTES_MAX && slots.len() <= OTHER_SLOTS_MAX;
+            // A batch reads each key only once, so count a transaction's size only if it adds a key to the batch.
+            let new_keys = request.keys.iter().filter(|&key| keys.insert(key)).count();
+            bytes += if new_keys > 0 { request.home_bytes } else { 0 };
+            is_first || fits
+        });
+        let count = batch.count();
+        self.waiting.drain(..count).filter(|request| !request.reply_tx.is_closed()).collect()
+    }
+}
+
+impl Transactions {
+    /// Queues a transaction for the next batch of its home slot (the slot of the first key), and waits for its reply.
+    pub(super) async fn transact_locally(
+        self: &Arc<Self>,
+        keys: Vec<Bytes>,
+        transaction: Transaction,
+    ) -> Result<Bytes, AttemptError> {
+        let (time_limit, home) = (self.quorum.limits.request_timeout, slot(&keys[0]));
+        let (mut reply, mut deadline) = (pin!(self.enqueue(keys, transaction)), Instant::now() + time_limit);
+        loop {
+            if let Ok(reply) = timeout_at(deadline, &mut reply).await {
+                return reply;
+            }
+            let extended = self.slot(home).queue.lock().busy_until.filter(|busy_until| *busy_until > deadline);
+            // An `uncertain` error tells the client that the transaction may have committed.
+            deadline = extended.ok_or_else(|| uncertain(RequestError::TimedOut(time_limit)))?;
+        }
+    }
+
+    /// Extends the timeouts of a slot's transactions, so that they can wait for a batch that locks many slots. `deadline` is
+    /// the deadline of that batch's locks.
+    pub(super) fn extend_timeouts(&self, slot: u16, deadline: Instant) {
+        let mut queue = self.slot(slot).queue.lock();
+        queue.busy_until = queue.busy_until.max(Some(deadline + self.quorum.limits.request_timeout / 10));
+    }
+
+    async fn enqueue(
+        self: &Arc<Self>,
+        mut keys: Vec<Bytes>,
+        transaction: Transaction,
+    ) -> Result<Bytes, AttemptError> {
+        let (replica, home) = (&self.quorum.replica, slot(&keys[0]));
+        // Stop waiting for other slots shortly before the request times out, in time to report that nothing was written.
+        let deadline = Instant::now() + self.quorum.limits.request_timeout * 9 / 10;
+        keys.sort_unstable();
+        keys.dedup();
+        replica.prefetch(keys.iter().filter(|key| slot(key) == home)).await;
+        // `queue_position` is set if the client has been woken from a blocking command such as `BLPOP`. That client must not
+        // overtake other woken clients that have waited longer.
+        if let Some(queue_position) = transaction.queue_position {
+            replica.wait_queues.wait_for_turn(&keys, queue_position, || replica.now_ms()).await;
+        }
+        let (reply_tx, reply) = oneshot::channel();
+        let request = QueuedTransaction {
+            home_bytes: self.check_home_size(home, &keys)?,
+            other_slots: keys.iter().map(|key| slot(key)).filter(|&slot| slot != home).collect(),
+            failed_slots: BTreeSet::new(),
+            keys,
+            transaction,
+            since_ms: replica.now_ms(),
+            deadline,
+            retries: 0,
+            large_read_time: Duration::ZERO,
+            needs_own_batch: false,
+            reply_tx,
+            // Delays the garbage collection of tombstones. After a lost ballot, the leader needs them to find out whether the
+            // transaction committed.
+            _operation: replica.grace_period_guard(),
+        };
+        self.update_queue(home, |queue| {
+            if queue.waiting.len() >= QUEUE_LENGTH_MAX {
+                return Err(RequestError::Overloaded("too many transactions are waiting for the hash slot"));
+            }
+            if let Some(queue_position) = request.transaction.queue_position {
+                replica.wait_queues.mark_arrived(&request.keys, queue_position);
+            }
+            queue.waiting.push_back(request);
+            Ok(())
+        })?;
+        reply.await.unwrap_or_else(|_| Err(uncertain("this node is stopping").into()))
+    }
+
+    /// Modifies the queue of a slot, and schedules a batch if the queue is then not empty.
+    fn update_queue<R>(self: &Arc<Self>, slot: u16, change: impl FnOnce(&mut Queue) -> R) -> R {
+        let mut queue = self.slot(slot).queue.lock();
+        let result = change(&mut queue);
+        if !queue.is_scheduled && !queue.waiting.is_empty() {
+            queue.is_scheduled = true;
+            drop(queue);
+            self.spawn_batch(slot);
+        }
+        result
+    }
+
+    /// Runs the next batch in a separate task, so that a client's disconnection does not cancel it. This function is neither generic
+    /// nor `async`, so that the code of batches is generated only in this crate.
+    fn spawn_batch(self: &Arc<Self>, slot: u16) {
+        // Without the box, the runtime would copy the large future several times.
+        tokio::spawn(Box::pin(self.clone().run_next_batch(slot)));
+    }
+
+    /// Puts transactions back at the front of their queue.
+    fn requeue(self: &Arc<Self>, slot: u16, requests: Vec<QueuedTransaction>) {
+        if !requests.is_empty() {
+            let push = |queue: &mut Queue| {
+                requests.into_iter().rev().for_each(|request| queue.waiting.push_front(request))
+            };
+            self.update_queue(slot, push);
+        }
+    }
+
+    /// Executes one batch of a slot's queued transactions, and replies to them. After a lost ballot it retries with a higher one,
+    /// until the batch times out.
+    async fn run_next_batch(self: Arc<Self>, slot: u16) {
+        let mut guard = self.slot(slot).lock.lock().await;
+        let requests = self.update_queue(slot, |queue| {
+            queue.is_scheduled = false;
+            queue.take_batch()
+        });
+        if requests.is_empty() {
+            return;
+        }
+        let mut batch = Batch::new(requests, Instant::now() + self.quorum.limits.request_timeout);
+        let error = loop {
+            // `is_serving` is false if the slot has moved to other replicas. This node then continues only if it has already
+            // proposed the batch, to learn whether that proposal was decided.
+            let must_resolve_proposal =
+                batch.proposed.is_some() && !fault_injection::is_enabled("batch-forgotten-after-slot-move");
+            let placement = match self.slot_placement(slot) {
+                Ok(placement) if self.must_yield(&placement, &batch) => break AttemptError::Retry,
+                Ok(placement) if placement.is_serving || must_resolve_proposal => placement,
+                Ok(_) => break AttemptError::Retry,
+                Err(error) => break error.into(),
+            };
+            let mut other_locks = Locks::new(&self, slot, &batch.requests);
+            let mut error = match self
+                .run_batch(&placement, &mut guard.leadership, &mut batch, &mut other_locks)
+                .await
+            {
+                Ok(replies) => {
+                    // If the batch was too large, only its first transactions have executed.
+                    self.requeue(slot, batch.requests.split_off(replies.len()));
+                    drop(guard);
+                    other_locks.finish();
+                    return batch
+                        .requests
+                        .into_iter()
+                        .zip(replies)
+                        .for_each(|(request, reply)| request.reply(reply));
+                }
+                Err(BallotError::Blocked(_)) if fault_injection::is_enabled("home-lock-kept-while-blocked") => {
+                    BallotError::Preempted
+                }
+                Err(BallotError::Blocked(blocked)) => {
+                    drop(other_locks);
+                    return self.retry_or_fail_blocked(slot, batch.requests, blocked);
+                }
+                Err(error) => error,
+            };
+            // The time for the other slots also applies to the batch's retries.
+            batch.deadline = batch.deadline.max(other_locks.deadline());
+            drop(other_locks);
+            if let BallotError::InDoubt(condition) = error {
+                // This slot has an intent whose outcome is unknown. Release this slot's lock before asking the intent's home slot,
+                // which may itself need an outcome from this slot. `then_some` drops `guard` unless the fault is enabled.
+                let held_guard = fault_injection::is_enabled("outcome-queried-under-lock").then_some(guard);
+                let learned = timeout_at(batch.deadline, Box::pin(self.learn_outcome(condition))).await;
+                drop(held_guard);
+                guard = self.slot(slot).lock.lock().await;
+                if let Ok(Err(failure)) = learned {
+                    error = failure.into();
+                }
+            }
+            if let Err(error) = self.wait_before_retry(&mut batch, error).await {
+                break error;
+            }
+        };
+        let error = match error {
+            AttemptError::Request(error) if batch.proposed.is_some() => uncertain(error).into(),
+            error => error,
+        };
+        batch.requests.into_iter().for_each(|request| request.reply(Err(error.clone())));
+    }
+
+    /// Whether this node has been demoted, and must leave the retry of a batch to the new leader instead of preempting it.
+    fn must_yield(&self, placement: &SlotPlacement, batch: &Batch) -> bool {
+        batch.proposed.is_none()
+            && (batch.preemptions > 0 || batch.requests.iter().any(|request| request.retries > 0))
+            && placement.installed.me.is_some_and(|me| self.quorum.is_demoted(me, placement.slot))
+    }
+
+    /// Waits until a batch whose ballot ended with `error` may retry. If it must not retry, returns the error for its clients.
+    async fn wait_before_retry(&self, batch: &mut Batch, error: BallotError) -> Result<(), AttemptError> {
+        let is_expired = Instant::now() >= batch.deadline;
+        match error {
+            BallotError::Failed(error @ AttemptError::Request(_)) if is_expired || !batch.may_be_decided() => {
+                return Err(error);
+            }
+            BallotError::DiskFull { reason, .. } => return Err(RequestError::DiskFull(reason).into()),
+            _ if is_expired => return Err(unavailable("the deadline has passed").into()),
+            BallotError::Failed(AttemptError::Retry) | BallotError::InDoubt(_) | BallotError::Blocked(_) => {}
+            BallotError::Failed(AttemptError::RingChanged(epoch)) => {
+                _ = self.quorum.ring.wait_for_epoch(epoch).await
+            }
+            BallotError::Failed(_) => sleep(RETRY_DELAY * 10).await,
+            // What the batch has read may be stale, so it runs again on keys read from a quorum.
+            BallotError::CopiesDiffer
+            | BallotError::Flushed
+            | BallotError::ValueExpired
+            | BallotError::Abandoned => batch.needs_quorum_read = true,
+            BallotError::Preempted => {
+                batch.preemptions += 1;
+                back_off(batch.preemptions).await;
+            }
+        }
+        Ok(())
+    }
+
+    /// Handles a batch that was blocked by other slots and has written nothing. The transactions that need those slots fail
+    /// if `blocked` has an error, and otherwise retry after a backoff. The remaining transactions retry immediately.
+    fn retry_or_fail_blocked(self: &Arc<Self>, home: u16, mut requests: Vec<QueuedTransaction>, blocked: Blocked) {
+        self.statistics.retries.inc();
+        let (slots, error) = match blocked {
+            Blocked::Slots { slots, error } => (slots, error),
+            // `TooLarge` means that the values exceed what one batch may read. A single transaction fails; a larger batch is split.
+            Blocked::TooLarge if requests.len() == 1 => (BTreeSet::new(), Some(read_set_too_large())),
+            Blocked::TooLarge => {
+                requests.iter_mut().for_each(|request| request.needs_own_batch = !request.other_slots.is_empty());
+                return self.requeue(home, requests);
+            }
+        };
+        let needs_blocked_slot = |request: &QueuedTransaction| !request.other_slots.is_disjoint(&slots);
+        // If no transaction is known to need one of the slots, treat them all as blocked.
+        let is_cause_known = requests.iter().any(needs_blocked_slot);
+        let (blocked, unaffected): (Vec<_>, Vec<_>) =
+            requests.into_iter().partition(|request| !is_cause_known || needs_blocked_slot(request));
+        self.requeue(home, unaffected);
+        if let Some(error) = error {
+            return blocked.into_iter().for_each(|request| request.reply(Err(error.clone().into())));
+        }
+        let backoff = blocked.iter().map(QueuedTransaction::backoff).min().unwrap_or_default();
+        let retry_at = Instant::now() + backoff;
+        let (mut retried, expired): (Vec<_>, Vec<_>) = blocked
+            .into_iter()
+            .partition(|request| retry_at < request.deadline + extra_timeout(request.other_slots.len()));
+        for request in expired {
+            let error = request.timeout_error(self.quorum.limits.request_timeout);
+            request.reply(Err(error.into()));
+        }
+        retried.iter_mut().for_each(|request| request.retries += 1);
+        let transactions = self.clone();
+        tokio::spawn(async move {
+            sleep(backoff).await;
+            transactions.requeue(home, retried);
+        });
+    }
+}

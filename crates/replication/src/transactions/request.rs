@@ -1,0 +1,87 @@
+//! A transaction at the leader of its home slot, from its arrival until its reply.
+//!
+//! A batch that needs keys outside the home slot must lock their slots, the *other slots*.
+
+use super::Transaction;
+use crate::quorum::attempt::AttemptError;
+use crate::replica::OperationGuard;
+use annulus_store::{RequestError, reads_too_slow};
+use bytes::Bytes;
+use dynamo::token::slot;
+use std::collections::BTreeSet;
+use std::time::Duration;
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+
+/// A transaction is not added to a non-empty batch if the batch would then need more than this many other slots.
+pub(super) const OTHER_SLOTS_MAX: usize = 256;
+/// Initial backoff after another slot could not be locked.
+const BACKOFF: Duration = Duration::from_millis(1);
+/// Added to `BACKOFF` for each other slot of the transaction, because the retry must lock them all again.
+const BACKOFF_PER_SLOT: Duration = Duration::from_micros(50);
+const BACKOFF_DOUBLINGS_MAX: u32 = 5;
+const BACKOFF_MAX: Duration = Duration::from_millis(500);
+
+/// The reply to a client.
+pub(super) type Reply = Result<Bytes, AttemptError>;
+
+/// A transaction that waits for its result.
+pub(super) struct QueuedTransaction {
+    pub(super) keys: Vec<Bytes>,
+    /// Total size of its keys' values in the home slot.
+    pub(super) home_bytes: usize,
+    pub(super) transaction: Transaction,
+    /// The other slots that it needs: those of `keys`, and those of any further keys that it accessed while it ran.
+    pub(super) other_slots: BTreeSet<u16>,
+    /// Slots in which a read has failed. Their keys are no longer read speculatively, only when the transaction certainly needs them.
+    pub(super) failed_slots: BTreeSet<u16>,
+    /// When it arrived, in milliseconds since 1970.
+    pub(super) since_ms: u64,
+    /// The base deadline for its wait for other slots, to which each of those slots adds [extra time](super::extra_timeout). It is
+    /// shortly before the request times out, in time to tell the client that nothing was written.
+    pub(super) deadline: Instant,
+    /// Number of times that another slot has blocked it.
+    pub(super) retries: u32,
+    /// How long it has executed in attempts that read much data from other slots.
+    pub(super) large_read_time: Duration,
+    /// Whether it gets its own batch, because it was in a batch that read too many bytes.
+    pub(super) needs_own_batch: bool,
+    pub(super) reply_tx: oneshot::Sender<Reply>,
+    /// Delays the garbage collection of tombstones and version vector entries. If another leader preempts this one, this
+    /// leader needs them to find out whether the transaction committed.
+    pub(super) _operation: OperationGuard,
+}
+
+impl QueuedTransaction {
+    pub(super) fn reply(self, reply: Reply) {
+        // The client may have stopped waiting.
+        let _ = self.reply_tx.send(reply);
+    }
+
+    /// Returns the error for a transaction that has not got its locks and keys in time. If its own reads have taken much of that time, a
+    /// retry would fail too.
+    pub(super) fn timeout_error(&self, request_timeout: Duration) -> RequestError {
+        match self.large_read_time > request_timeout / 2 {
+            true => reads_too_slow(request_timeout),
+            false => RequestError::Overloaded("the hash slots of the transaction could not be locked in time"),
+        }
+    }
+
+    /// Handles a read of `keys` that has failed in `slots`. The transaction certainly needs only the first key; the remaining keys
+    /// are guesses at what it will access next. If a retry without `slots` may succeed, adds them to `failed_slots` and returns
+    /// `true`.
+    pub(super) fn try_avoid_slots(&mut self, slots: &BTreeSet<u16>, keys: &[Bytes]) -> bool {
+        if self.failed_slots.is_superset(slots) || keys.first().is_some_and(|key| slots.contains(&slot(key))) {
+            return false;
+        }
+        self.other_slots.retain(|slot| !slots.contains(slot));
+        self.failed_slots.extend(slots);
+        true
+    }
+
+    pub(super) fn backoff(&self) -> Duration {
+        let slots = u32::try_from(self.other_slots.len()).unwrap_or(u32::MAX);
+        let delay_max = (BACKOFF + BACKOFF_PER_SLOT * slots) * (1 << self.retries.min(BACKOFF_DOUBLINGS_MAX));
+        delay_max.min(BACKOFF_MAX).mul_f64(rand::random_range(0.5..1.0))
+    }
+}
