@@ -170,8 +170,9 @@ fn serving_bytes(installed: &InstalledRing, replica: &Replica) -> Vec<u64> {
         installed.me.is_some_and(|me| placement.is_some_and(|placement| placement.preference.contains(&me)))
     };
     let count = installed.view.count();
-    let bytes =
-        |partition| if serves(partition) { replica.counters().of_partition(partition, count).bytes } else { 0 };
+    let bytes = |partition| {
+        if serves(partition) { replica.summary.counters.of_partition(partition, count).bytes } else { 0 }
+    };
     (0..count.get()).map(bytes).collect()
 }
 

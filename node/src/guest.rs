@@ -230,7 +230,7 @@ impl Cluster for Guest {
         if let Some(installed) = parts.ring.load() {
             parts.coordinator.catch_up_on_flushes(&installed).await;
         }
-        parts.replica.flush_times()
+        parts.replica.flushes.times()
     }
 
     fn now_ms(&self) -> u64 {

@@ -9,6 +9,9 @@ const ALIASES: &[(&str, &str)] = &[
     ("annulus_node::tombstones", "annulus_node::reclamation"),
     ("annulus_replication::coordinator", "annulus_replication::transactions"),
     ("annulus_replication::coordinator::slot", "annulus_replication::transactions"),
+    ("annulus_replication::replica::checkpoint", "annulus_replication::replica::maintenance::checkpointer"),
+    ("annulus_replication::replica::key_log", "annulus_replication::replica::maintenance::key_log"),
+    ("annulus_replication::replica::index", "annulus_replication::replica::data::reindex"),
 ];
 
 /// Parses a filter such as `info,annulus_node::peers=debug`. A target that the filter names overrides an alias for that target.

@@ -23,7 +23,7 @@ use annulus_replication::net::{self, Connector, Incoming};
 use annulus_replication::peers::{
     Clients, FRAME_BYTES_MAX, MESSAGE_BYTES_MAX, PeerService, Peers, split_protocols,
 };
-use annulus_replication::replica::{self, Overlay, Overlays, READ_LEASE_TERM, Replica};
+use annulus_replication::replica::{self, Overlay, Overlays, READ_LEASE_TERM, Replica, maintenance};
 use annulus_replication::ring_state::RingState;
 use annulus_replication::storage::{ActorIds, Committer, DiskMetrics, Engine, EngineError, Keyspace};
 use annulus_replication::sync::{AntiEntropy, Handover, HintedHandoff, PartitionCopier, Puller, Snapshots};
@@ -271,7 +271,7 @@ pub(crate) fn assemble(
 
 /// Starts the node's background tasks. `stop` cancels each of them at any await point.
 fn start_background(dispatcher: &Arc<Dispatcher>, stop: &CancellationToken) -> JoinSet<()> {
-    let NodeParts { limits, peers, puller, copier, anti_entropy, collector, tls, client_metrics, .. } =
+    let NodeParts { limits, replica, peers, puller, copier, anti_entropy, collector, tls, client_metrics, .. } =
         &*dispatcher.parts;
     let mut tasks = JoinSet::new();
     let mut start = |task: BoxFuture<'static, ()>| {
@@ -285,10 +285,10 @@ fn start_background(dispatcher: &Arc<Dispatcher>, stop: &CancellationToken) -> J
     let clients = MonitoredClients { metrics: client_metrics.clone(), tls: tls.clone(), requests: 0 };
     start(peers.clone().monitor(Box::new(clients)));
     // The engine needs the size of the live data to decide when to reclaim space.
-    start(dispatcher.parts.replica.clone().run_live_data_reporter(limits.disk_reserve_bytes).boxed());
-    start(dispatcher.parts.replica.clone().run_checkpointer(limits.disk_reserve_bytes).boxed());
-    start(dispatcher.parts.replica.clone().rebuild_index().boxed());
-    start(dispatcher.parts.replica.clone().run_key_log_trimmer(limits.clone()).boxed());
+    start(maintenance::run_live_data_reporter(replica.clone(), limits.disk_reserve_bytes).boxed());
+    start(maintenance::run_checkpointer(replica.clone(), limits.disk_reserve_bytes).boxed());
+    start(replica.data.clone().rebuild_index().boxed());
+    start(maintenance::run_key_log_trimmer(replica.clone(), limits.clone()).boxed());
     start(copier.clone().run());
     start(anti_entropy.clone().run());
     // Hands over the data of key ranges that this node no longer replicates.
@@ -465,7 +465,7 @@ async fn drain_peers(parts: &NodeParts, service: &PeerService) {
     // Wait for the peers to close their request streams. The timeout is needed because nodes of version 0.3.0 and earlier never do.
     let _ = tokio::time::timeout(PEER_DRAIN_TIMEOUT, service.wait_until_closed()).await;
     // `grace_period` tracks this node's own in-flight operations.
-    let _ = tokio::time::timeout(PEER_DRAIN_TIMEOUT, parts.replica.grace_period().wait_for_in_flight()).await;
+    let _ = tokio::time::timeout(PEER_DRAIN_TIMEOUT, parts.replica.grace_period.wait_for_in_flight()).await;
     let _ = tokio::time::timeout(PEER_DRAIN_TIMEOUT, parts.peers.flush()).await;
 }
 
@@ -499,7 +499,7 @@ async fn join_tasks(mut tasks: JoinSet<()>) -> bool {
 
 /// Saves the node's key and byte counters, so that the next start does not have to replay the log of their changes.
 fn save_counters(parts: &NodeParts) {
-    if let Err(error) = parts.replica.save_counters() {
+    if let Err(error) = maintenance::save_counters(&parts.replica) {
         tracing::warn!(%error, "cannot save a checkpoint of the counters; the next start replays their log");
     }
 }

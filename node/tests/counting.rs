@@ -6,7 +6,9 @@
 
 use annulus_node::config::Limits;
 use annulus_node::node::overlays;
-use annulus_replication::replica::{Hints, Objects, Overlay, Replica, ReplicaParts, StoredHint, storage_key};
+use annulus_replication::replica::{
+    Hints, Overlay, Replica, ReplicaParts, StoredHint, Table, maintenance, storage_key,
+};
 use annulus_replication::ring_state::RingState;
 use annulus_replication::storage::{ActorIds, Committer, Engine, Keyspace, MemoryEngine, Mutation, Reader};
 use bytes::Bytes;
@@ -25,7 +27,7 @@ const COMMIT_TIME: Duration = Duration::from_millis(1);
 /// An object cache size of zero bytes.
 const NO_CACHE: usize = 0;
 
-/// Returns an encoded object. Objects with different `writer` numbers have concurrent versions.
+/// Returns an encoded object. Table with different `writer` numbers have concurrent versions.
 fn object(writer: u64) -> Bytes {
     let payload = Payload::Bytes(Bytes::from_static(b"value"));
     let value = Value { timestamp: Hlc::from_wall(1), expires_at_ms: None, payload, is_overwrite: false };
@@ -41,7 +43,7 @@ fn open_hints() -> (Arc<MemoryEngine>, Hints) {
             overlay.committed(changes, result.is_ok());
         })
     };
-    let objects = Objects::new(Reader::new(engine.clone(), NO_CACHE).unwrap(), committer, overlay);
+    let objects = Table::new(Reader::new(engine.clone(), NO_CACHE).unwrap(), committer, overlay);
     (engine, Hints::open(objects, &Limits::default()).unwrap())
 }
 
@@ -126,19 +128,19 @@ async fn counts_are_restored_unless_an_earlier_release_has_run() {
     let scans = || engine.scan_stats(Keyspace::Data).scans;
 
     let (first, committer) = open_replica(&engine);
-    let (total, scans_after_count) = (first.counters().total(), scans());
+    let (total, scans_after_count) = (first.summary.counters.total(), scans());
     assert!(total.items == 100 && scans_after_count > 0);
     committer.close().await;
-    assert!(first.save_counters().unwrap());
+    assert!(maintenance::save_counters(&first).unwrap());
 
     let (second, committer) = open_replica(&engine);
     assert_eq!(
-        (second.counters().total(), scans()),
+        (second.summary.counters.total(), scans()),
         (total, scans_after_count),
         "the counts are restored without a scan"
     );
     // The checksums in the leaves of the anti-entropy Merkle tree are restored too.
-    assert!(second.leaves().checksums(0..LEAVES).eq(first.leaves().checksums(0..LEAVES)));
+    assert!(second.summary.leaves.checksums(0..LEAVES).eq(first.summary.leaves.checksums(0..LEAVES)));
 
     // Simulate a rollback to release 0.5.0 or earlier, which writes objects without updating the saved counts. Such a release
     // deletes the key `sums` at startup, and the saved counts are invalid without that key.
@@ -147,8 +149,11 @@ async fn counts_are_restored_unless_an_earlier_release_has_run() {
         .commit(&[Mutation::Remove { space: Keyspace::Meta, key: Bytes::from_static(b"sums") }, put(1000)])
         .unwrap();
     let (third, committer) = open_replica(&engine);
-    assert!(third.counters().total().items == 101 && scans() > scans_after_count, "the objects are recounted");
+    assert!(
+        third.summary.counters.total().items == 101 && scans() > scans_after_count,
+        "the objects are recounted"
+    );
 
     committer.close().await;
-    assert!(third.save_counters().unwrap());
+    assert!(maintenance::save_counters(&third).unwrap());
 }

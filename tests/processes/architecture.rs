@@ -189,6 +189,66 @@ fn modules_depend_only_on_lower_layers() -> anyhow::Result<()> {
     Ok(())
 }
 
+/// The modules of `replica`, from the lowest layer to the highest. The type `Replica` and the other modules are above them.
+const REPLICA_LAYERS: &str = "error storage_key grace_period time observers summary leases pause flush timestamps table checkpoint hints data acceptor";
+
+/// Returns the lines of a source file before its tests, without comments.
+fn code_lines<'a>(path: &Path, text: &'a str) -> impl Iterator<Item = &'a str> + use<'a> {
+    let is_test = path.ends_with("tests.rs") || path.ends_with("fuzz.rs");
+    text.lines()
+        .take_while(move |line| !is_test && *line != "mod tests {")
+        .filter(|line| !line.trim_start().starts_with("//"))
+}
+
+#[test]
+fn parts_of_the_replica_depend_only_on_lower_layers() -> anyhow::Result<()> {
+    let (directory, layers) = ("../crates/replication/src/replica", Vec::from_iter(REPLICA_LAYERS.split(' ')));
+    let mut found = BTreeSet::new();
+    for (path, text) in sources(directory)? {
+        let module = path.strip_prefix(directory)?.with_extension("");
+        let Some(layer) = layers.iter().position(|layer| module.starts_with(layer)) else { continue };
+        found.insert(layer);
+        // Paths to other layers must be absolute, so that they can be checked.
+        let parent =
+            if module.iter().count() == 1 || module.ends_with("mod") { "super::" } else { "super::super" };
+        for line in code_lines(&path, &text) {
+            let is_lower =
+                |rest: &str| layers[..=layer].iter().any(|lower| rest.starts_with(&format!("{lower}::")));
+            let is_allowed = line.split("crate::replica::").skip(1).all(is_lower) && !line.contains(parent);
+            assert!(is_allowed, "{} uses a higher layer: {line}", path.display());
+        }
+    }
+    assert_eq!(found.len(), layers.len());
+    Ok(())
+}
+
+/// A `Table` is private to its owner, and only it keeps pending writes and summaries consistent. No other code may commit to its keyspace.
+#[test]
+fn only_their_owners_write_objects_hints_and_records() -> anyhow::Result<()> {
+    let all = [sources("../crates/replication/src")?, sources("../node/src")?].concat();
+    for (path, text) in all.iter().filter(|(path, _)| !path.to_string_lossy().contains("tests/")) {
+        let is_in = |places: &[&str]| places.iter().any(|place| path.to_string_lossy().contains(place));
+        for line in code_lines(path, text) {
+            let has = |words: &[&str]| words.iter().any(|word| line.contains(word));
+            let commits_directly =
+                has(&["space: Keyspace::Data", "space: Keyspace::Hints", "space: Keyspace::Slots"]);
+            let reads_records = has(&["Keyspace::Slots"])
+                && !has(&["Overlay::new"])
+                && !is_in(&["replica/acceptor/", "replica/table/", "src/volume.rs"]);
+            let creates_table = has(&["Table::new("]) && !is_in(&["replica/mod.rs"]);
+            let exposes_table = line.trim_start().starts_with("pub")
+                && line.ends_with(": Table,")
+                && !is_in(&["acceptor/records.rs"]);
+            assert!(
+                !(commits_directly || reads_records || creates_table || exposes_table),
+                "{}: {line}",
+                path.display()
+            );
+        }
+    }
+    Ok(())
+}
+
 /// Includes indirect and dev dependencies, so that an edit in one of the two crates never rebuilds the other or its tests.
 #[test]
 fn the_store_and_the_redis_front_end_are_independent() -> anyhow::Result<()> {

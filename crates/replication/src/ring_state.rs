@@ -12,7 +12,7 @@ use arc_swap::ArcSwapOption;
 use bytes::Bytes;
 use dynamo::anti_entropy::participants;
 use dynamo::preference::MemberIndex;
-use dynamo::ring::{DocumentError, Placement, Ring, RingView, from_json};
+use dynamo::ring::{DATA_LEVEL_1, DocumentError, Placement, Ring, RingView, from_json};
 use dynamo::token::Token;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -290,6 +290,34 @@ impl RingState {
     #[must_use]
     pub fn epoch(&self) -> u64 {
         *self.epoch.borrow()
+    }
+
+    /// Returns the ring's data level, which determines the formats that may be written.
+    pub(crate) fn data_level(&self) -> u32 {
+        self.with_current(|installed| installed.view.ring().level).unwrap_or(DATA_LEVEL_1)
+    }
+
+    /// Returns the token of a key in the current ring.
+    pub(crate) fn token_of(&self, key: &[u8]) -> Token {
+        self.with_current(|installed| installed.view.token(key)).unwrap_or_default()
+    }
+
+    /// Returns this node's index in the ring, which breaks ties between timestamps, or `u64::MAX` if the node is not a member.
+    pub(crate) fn member_number(&self) -> u64 {
+        self.with_current(|installed| installed.me).flatten().map_or(u64::MAX, |me| me.0.into())
+    }
+
+    /// Whether this node is a new replica of the token that does not serve it yet. The old replicas log the data that it copies.
+    pub(crate) fn is_filling(&self, token: Token) -> bool {
+        let serves =
+            self.with_current(|installed| installed.me.is_some_and(|me| installed.placement(token).serves(me)));
+        serves == Some(false)
+    }
+
+    /// Whether this node is neither an old nor a new replica of a token.
+    pub(crate) fn is_leftover(&self, token: Token) -> bool {
+        let is_replica = self.with_current(|ring| ring.me.is_some_and(|me| ring.placement(token).contains(me)));
+        is_replica == Some(false) || fault_injection::is_enabled("leftovers-ignore-pending-list")
     }
 
     /// Returns a receiver that is notified of each installed epoch.

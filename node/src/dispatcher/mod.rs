@@ -114,7 +114,7 @@ impl CommandStore for Dispatcher {
     }
 
     fn now_ms(&self) -> u64 {
-        self.parts.replica.now_ms()
+        self.parts.replica.clock.now_ms()
     }
 
     fn level(&self) -> u32 {
@@ -225,7 +225,7 @@ impl KeyValue for Dispatcher {
     }
 
     fn watchers(&self) -> Option<Arc<Watchers>> {
-        Some(self.parts.replica.watchers.clone())
+        Some(self.parts.replica.observers.watchers.clone())
     }
 
     fn tracks_all_changes(&self) -> bool {
@@ -268,7 +268,7 @@ impl KeyValue for Dispatcher {
     }
 
     fn is_sparse(&self, database: Database) -> bool {
-        self.parts.replica.counters().is_sparse(database)
+        self.parts.replica.summary.counters.is_sparse(database)
     }
 
     async fn key_count(&self, database: Database, options: Consistency) -> Result<Option<u64>, RequestError> {
@@ -284,7 +284,7 @@ impl KeyValue for Dispatcher {
     }
 
     fn write_delay(&self) -> Option<BoxFuture<'static, ()>> {
-        self.parts.replica.wall.pending_vote().or_else(|| self.parts.evictor.backpressure().write_delay())
+        self.parts.replica.clock.wall.pending_vote().or_else(|| self.parts.evictor.backpressure().write_delay())
     }
 
     fn has_sick_replica(&self, key: &[u8]) -> bool {

@@ -157,7 +157,7 @@ impl Dispatcher {
                 self.wait_queues.handle_wait(&wait).ok_or_else(|| invalid_request("the waiting node is invalid"))
             }
             Some(Operation::WakeClient(number)) => {
-                replica.wait_queues.wake_client(number);
+                replica.observers.wait_queues.wake_client(number);
                 Ok(reply::Result::Stored(Stored::default()))
             }
             // The sender subscribes for `CLIENT TRACKING`. It identifies itself by its incarnation.

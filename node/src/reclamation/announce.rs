@@ -34,7 +34,7 @@ impl<'a> Announcer<'a> {
         Self {
             collector,
             cursors,
-            announced_deletions: Watermarks::since(collector.replica.now_ms()),
+            announced_deletions: Watermarks::since(collector.replica.clock.now_ms()),
             catch_up_until,
         }
     }
@@ -45,10 +45,10 @@ impl<'a> Announcer<'a> {
         let next_pass = Instant::now() + *interval;
         while broker.events.classes().0.has_expired() && Instant::now() + PROMPT_INTERVAL < next_pass {
             // Stay one interval behind, so that a write that has just extended an expiry can still reach this replica.
-            let until_ms = replica.now_ms();
+            let until_ms = replica.clock.now_ms();
             sleep(PROMPT_INTERVAL).await;
             // A transaction that is still executing may extend an expiry too.
-            if timeout_at(next_pass, replica.grace_period().wait_for_in_flight()).await.is_ok()
+            if timeout_at(next_pass, replica.grace_period.wait_for_in_flight()).await.is_ok()
                 && let Some(installed) = ring.load()
             {
                 self.announce_until(&self.collector.owned_slots(&installed), until_ms).await;
@@ -91,20 +91,20 @@ impl<'a> Announcer<'a> {
             for entry in entries.iter().filter(|entry| owned.contains(entry.token.slot())) {
                 let expiry = Expiry { at_ms: entry.position.at_ms, token: entry.token };
                 // Usually the entry says all that is needed, and the object is not read.
-                if (replica.index.is_stale() || replica.may_have_flushed(entry.token.slot()))
+                if (replica.summary.index.is_stale() || replica.flushes.may_have_flushed(entry.token.slot()))
                     && watermarks.is_new(expiry, now_ms)
                 {
-                    replica.prefetch_digests([entry.storage_key.clone()]).await;
-                    let digest = entry.digest(replica)?;
-                    if digest.is_none_or(|digest| replica.are_stats_flushed(entry.key(), digest.stats)) {
+                    replica.data.prefetch_digests([entry.storage_key.clone()]).await;
+                    let digest = replica.data.indexed_digest(entry)?;
+                    if digest.is_none_or(|digest| replica.flushes.are_stats_flushed(entry.key(), digest.stats)) {
                         continue;
                     }
                 }
                 // Read the object first, because it may be removed once the watermark has advanced.
                 let mut fields_event = None;
                 if is_expiry && broker.events.has_hash_subscribers() && watermarks.is_new(expiry, now_ms) {
-                    replica.prefetch_stored([entry.storage_key.clone()]).await;
-                    if let Some(object) = entry.object(replica)? {
+                    replica.data.prefetch_stored([entry.storage_key.clone()]).await;
+                    if let Some(object) = replica.data.indexed_object(entry)? {
                         fields_event = last_fields_event(entry.key(), &object, expiry.at_ms).map(Box::new);
                     }
                 }
@@ -112,7 +112,7 @@ impl<'a> Announcer<'a> {
                 if watermarks.advance(expiry, now_ms) {
                     stats.lock().expired += u64::from(is_expiry);
                     // Invalidate client-side caches.
-                    replica.change_tracker.record(entry.key());
+                    replica.observers.change_tracker.record(entry.key());
                     let key = Bytes::copy_from_slice(entry.key());
                     dead_keys.push(DeadKey {
                         key,

@@ -111,8 +111,8 @@ impl Collector {
             unswept: SlotSet::default(),
             tracked: SlotSet::default(),
             dead_keys: DeadKeyQueue::default(),
-            announced_expiries: Watermarks::since(replica.now_ms().saturating_sub(unannounced_ms)),
-            delivered_expiries: Watermarks::since(replica.now_ms()),
+            announced_expiries: Watermarks::since(replica.clock.now_ms().saturating_sub(unannounced_ms)),
+            delivered_expiries: Watermarks::since(replica.clock.now_ms()),
             backups_ended_below: AtomicU64::new(0),
             interval: limits.gc_interval,
             obsolete_entries_max: limits.obsolete_entries_max,
@@ -151,7 +151,7 @@ impl Collector {
 
     /// Whether this node's subscribers should be notified of a key's expiry. Returns true at most once for each expiry.
     pub fn should_deliver(&self, token: Token, at_ms: u64) -> bool {
-        self.delivered_expiries.advance(Expiry { at_ms, token }, self.replica.now_ms())
+        self.delivered_expiries.advance(Expiry { at_ms, token }, self.replica.clock.now_ms())
     }
 
     /// Awaits `stored`, which counts a database's keys in the slots that `is_selected` accepts, and subtracts the keys that have
@@ -168,7 +168,7 @@ impl Collector {
         // A key is certain to be part of the count only if it has its entry both before and after it.
         let mut entries = self.removals.next_expired(&self.replica).await?;
         entries.retain(|entry| Database::of_key(entry.key()) == database && is_selected(entry.token.slot()));
-        self.replica.prefetch_digests(entries.iter().map(|entry| entry.storage_key.clone())).await;
+        self.replica.data.prefetch_digests(entries.iter().map(|entry| entry.storage_key.clone())).await;
         let stored = stored.await?;
         Ok(stored.saturating_sub(self.removals.expired_keys(&self.replica, database, is_selected, &entries)?))
     }
@@ -199,7 +199,7 @@ impl Collector {
     pub(super) fn record_pass(&self, failure: Option<String>, has_expired: bool) {
         let has_garbage = || {
             has_expired
-                || self.replica.counters().dead(0..usize::from(SLOTS)) > 0
+                || self.replica.summary.counters.dead(0..usize::from(SLOTS)) > 0
                 || !self.removals.flushed.is_empty()
         };
         let mut blocked_since = self.blocked_since.lock();
@@ -212,7 +212,7 @@ impl Collector {
     /// Returns the size of all objects and their index, and an estimate of the tombstones' share of it. Excludes hints, which stop
     /// growing at their limit.
     fn sizes(&self) -> [u64; 2] {
-        let (counters, index_bytes) = (self.replica.counters(), self.replica.engine().usage().index_bytes);
+        let (counters, index_bytes) = (&self.replica.summary.counters, self.replica.engine().usage().index_bytes);
         let total = counters.total();
         let all = total.bytes + total.items * size_of::<Token>() as u64 + index_bytes;
         [all, counters.dead(0..usize::from(SLOTS)) * TOMBSTONE_BYTES]
@@ -233,7 +233,7 @@ impl Collector {
     pub(super) fn retry_later(&self, slot: u16, sweep: &Sweep) {
         match sweep {
             Sweep::Pages(_) | Sweep::Unused { .. } => self.mark_unswept(slot),
-            _ => self.replica.counters().schedule_scan(slot.into(), DUE_IMMEDIATELY),
+            _ => self.replica.summary.counters.schedule_scan(slot.into(), DUE_IMMEDIATELY),
         }
     }
 

@@ -88,9 +88,9 @@ impl<'a> DueScanner<'a> {
         loop {
             self.announcer.wait_for_next_pass().await;
             let Some(installed) = ring.load() else { continue };
-            let pass = Pass { installed: &installed, now_ms: replica.now_ms() };
+            let pass = Pass { installed: &installed, now_ms: replica.clock.now_ms() };
             let owned = self.collector.owned_slots(&installed);
-            let mut due = replica.counters().due_slots(&owned.0, pass.now_ms);
+            let mut due = replica.summary.counters.due_slots(&owned.0, pass.now_ms);
             self.budget.start_pass(&mut due);
             self.announcer.announce_until(&owned, pass.now_ms).await;
             self.scan_due_slots(&pass, due).await;
@@ -102,7 +102,7 @@ impl<'a> DueScanner<'a> {
 
     async fn scan_due_slots(&mut self, pass: &Pass<'_>, slots: Vec<u16>) {
         let replica = &self.collector.replica;
-        let counters = replica.counters();
+        let counters = &replica.summary.counters;
         if slots.is_empty() || self.budget.is_spent() {
             return;
         }
@@ -127,7 +127,7 @@ impl<'a> DueScanner<'a> {
     /// Scans a slot, and passes the work that it finds to the other loops.
     async fn scan(&mut self, pass: &Pass<'_>, slot: u16) -> Result<(), EngineError> {
         let collector = self.collector;
-        let flush_version = collector.replica.flush_version();
+        let flush_version = collector.replica.flushes.version();
         let (mut reader, mut findings) =
             (SlotReader::new(&collector.replica, slot, &mut self.budget), Findings::default());
         // `tracked` lists the slots that must be rescanned after a restart, because their pending work is recorded only in memory.
@@ -161,7 +161,7 @@ impl<'a> DueScanner<'a> {
         findings: &mut Findings,
     ) -> Result<(), EngineError> {
         let replica = &self.collector.replica;
-        if replica.is_flushed(&item.key, &item.object) {
+        if replica.flushes.is_flushed(&item.key, &item.object) {
             findings.flushed_units += scan_cost(item.bytes());
             return Ok(());
         }
@@ -181,7 +181,7 @@ impl<'a> DueScanner<'a> {
         let schedule_scan = |at_ms: u64| {
             let earliest_ms =
                 if is_moving(installed, slot) { now_ms + MOVING_RESCAN_INTERVAL_MS } else { IMMEDIATELY };
-            collector.replica.counters().schedule_scan(slot.into(), at_ms.max(earliest_ms));
+            collector.replica.summary.counters.schedule_scan(slot.into(), at_ms.max(earliest_ms));
         };
         if object.obsolete_entries() > collector.obsolete_entries_max
             && installed.view.ring().level >= DATA_LEVEL_4
@@ -219,7 +219,8 @@ impl<'a> DueScanner<'a> {
         let has_moved = |slot: u16| view.placement_epoch(slot_token(slot)) > last_epoch;
         for slot in collector
             .replica
-            .counters()
+            .summary
+            .counters
             .slots_with_internal_keys(&owned.0)
             .into_iter()
             .filter(|&slot| has_moved(slot))

@@ -103,7 +103,8 @@ impl Evictor {
     /// Tells another node how long ago its candidates for eviction were read on this node.
     #[must_use]
     pub fn handle_idle_times(&self, request: &GetIdleTimes) -> reply::Result {
-        let idle_ms = request.tokens.iter().map(|&token| self.replica.last_reads.idle_ms(Token(token))).collect();
+        let idle_ms =
+            request.tokens.iter().map(|&token| self.replica.observers.last_reads.idle_ms(Token(token))).collect();
         reply::Result::IdleTimes(IdleTimes { idle_ms })
     }
 
@@ -119,7 +120,7 @@ impl Evictor {
         let started = Instant::now();
         loop {
             if policy(store).is_some_and(|policy| policy.order.is_lru()) {
-                self.replica.last_reads.advance(started.elapsed());
+                self.replica.observers.last_reads.advance(started.elapsed());
             }
             let space = policy(store).and_then(|policy| self.space(policy));
             let is_behind = space.is_some_and(|space| space.is_nearly_full()) && !self.is_exhausted.load(Relaxed);
@@ -131,7 +132,7 @@ impl Evictor {
     async fn evict_excess(&self, store: &dyn KeyValue, shutdown: &CancellationToken) {
         let (mut cursor, mut unswept) = (None::<Bytes>, Vec::<Unswept>::new());
         while !shutdown.is_cancelled() {
-            self.replica.prefetch(unswept.iter().map(|evicted| evicted.first_page.stored_key())).await;
+            self.replica.data.prefetch(unswept.iter().map(|evicted| evicted.first_page.stored_key())).await;
             unswept
                 .retain(|evicted| evicted.since.elapsed() < SWEEP_TIMEOUT && self.is_stored(evicted.first_page));
             let delay = match policy(store).zip(self.collector.ring.load()) {
@@ -192,7 +193,7 @@ impl Evictor {
     ) -> bool {
         // A tombstone is not collected before the time of its eviction, so that time must not come from a clock that is ahead.
         let now_ms =
-            self.replica.now_ms().saturating_sub(self.peers.clock_status().ahead_ms.max(0).unsigned_abs());
+            self.replica.clock.now_ms().saturating_sub(self.peers.clock_status().ahead_ms.max(0).unsigned_abs());
         let (mut to_delete, mut to_shrink) = (Vec::new(), Vec::new());
         for candidate in &candidates {
             match &candidate.method {
@@ -233,6 +234,7 @@ impl Evictor {
     fn is_stored(&self, page: PageKey) -> bool {
         let object = self
             .replica
+            .data
             .local_copy(&page.stored_key())
             .ok()
             .and_then(|copy| Object::decode(copy.item.object).ok());
@@ -242,7 +244,7 @@ impl Evictor {
     fn space(&self, policy: Eviction) -> Option<CacheSpace> {
         let engine = self.replica.engine();
         let (counters, usage, free_bytes) =
-            (self.replica.counters(), engine.usage(), engine.disk().ok()?.bytes_free);
+            (&self.replica.summary.counters, engine.usage(), engine.disk().ok()?.bytes_free);
         let capacity_bytes =
             usage.capacity_bytes.unwrap_or(free_bytes).min(policy.volume_bytes.unwrap_or(u64::MAX));
         let stored_bytes = counters.total().bytes;

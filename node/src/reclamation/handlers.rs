@@ -89,8 +89,8 @@ async fn prefetch(installed: &InstalledRing, replica: &Replica, request: &Collec
     let is_rewritten =
         |object: &&DeadObject| request.stage() == Stage::Shrink || object.context_to_prune.is_some();
     let (rewritten, removed): (Vec<_>, Vec<_>) = request.objects.iter().partition(is_rewritten);
-    replica.prefetch_digests(removed.into_iter().map(storage_key_of)).await;
-    replica.prefetch_stored(rewritten.into_iter().map(storage_key_of)).await;
+    replica.data.prefetch_digests(removed.into_iter().map(storage_key_of)).await;
+    replica.data.prefetch_stored(rewritten.into_iter().map(storage_key_of)).await;
 }
 
 /// Returns the positions of the objects that this node cannot confirm as removable. Also waits until the local copies of the
@@ -102,7 +102,7 @@ async fn refused_positions(
 ) -> Result<Vec<u32>, Status> {
     let checks_hints = request.stage() == Stage::Check && !fault_injection::is_enabled("gc-ignores-hints");
     // Waits until earlier failed commits are rolled back, and returns their count.
-    let mark = replica.wait_for_rollbacks().await;
+    let mark = replica.committer().wait_for_rollbacks().await;
     let mut refused = Vec::new();
     for (position, object) in (0u32..).zip(&request.objects) {
         yield_periodically(position).await;
@@ -113,7 +113,7 @@ async fn refused_positions(
     }
     // The checks above may have read writes that were still queued. The barrier makes those writes durable, unless a commit fails.
     replica.committer().barrier().await?;
-    if replica.has_failed_since(mark) {
+    if replica.committer().has_failed_since(mark) {
         return Err(Status::unavailable("a commit failed while the objects were checked"));
     }
     if fault_injection::is_enabled("gc-ignores-refusals") {
@@ -140,19 +140,19 @@ fn can_confirm(installed: &InstalledRing, replica: &Replica, object: &DeadObject
     let storage_key = storage_key(token, &object.key);
     // This node may have accepted a Paxos proposal that writes the key and is still undecided. If the proposal is decided later,
     // it could resurrect the key, or restore an overwritten value whose version-vector entry has been pruned.
-    let may_resurrect = match (replica.undecided_object(token, &object.key), &object.context_to_prune) {
+    let may_resurrect = match (replica.acceptor.undecided_object(token, &object.key), &object.context_to_prune) {
         (Ok(None), _) => false,
         (Ok(Some(proposed)), Some(entries)) => !has_replaced(&proposed, entries),
         _ => true,
     };
     // Removal and pruning could both drop the claim that `WATCH` depends on.
-    let is_watched = replica.watchers.contains(&object.key);
+    let is_watched = replica.observers.watchers.contains(&object.key);
     if may_resurrect || is_watched || is_needed_by_intent(replica, object) {
         return Ok(false);
     }
     let matches = match &object.context_to_prune {
-        None => replica.digest(&storage_key)?.map(|local| is_requested_garbage(replica, object, &local)),
-        Some(entries) => replica.stored(&storage_key)?.map(|local| has_replaced(&local, entries)),
+        None => replica.data.digest(&storage_key)?.map(|local| is_requested_garbage(replica, object, &local)),
+        Some(entries) => replica.data.stored(&storage_key)?.map(|local| has_replaced(&local, entries)),
     };
     let is_replica = installed.me.is_some_and(|me| placement.contains(me));
     Ok(matches.map_or(!is_replica, |matches| is_replica && matches))
@@ -166,7 +166,7 @@ fn is_needed_by_intent(replica: &Replica, object: &DeadObject) -> bool {
     let Some(entries) = object.context_to_prune.as_ref().filter(|_| is_commit_record(&object.key)) else {
         return false;
     };
-    let (Ok(entries), Ok(intents)) = (Context::decode(entries), replica.intents()) else { return true };
+    let (Ok(entries), Ok(intents)) = (Context::decode(entries), replica.acceptor.intents()) else { return true };
     intents.iter().any(|intent| entries.get(intent.ballot.actor) > 0)
         && !fault_injection::is_enabled("commit-record-pruned-early")
 }
@@ -186,14 +186,14 @@ fn has_replaced(local: &Bytes, entries: &Bytes) -> bool {
 /// and that write would lose to the copies of the object on other replicas.
 pub(super) fn is_removable(replica: &Replica, stats: ObjectStats, now_ms: u64) -> bool {
     let age = Duration::from_millis(now_ms.saturating_sub(stats.written().millis()));
-    stats.is_dead_at(now_ms) && age > replica.write_lifetime()
+    stats.is_dead_at(now_ms) && age > replica.timestamper.write_lifetime()
 }
 
 /// Whether the local copy is the requested object, and is removable or was deleted by `FLUSHDB` or `FLUSHALL`.
 fn is_requested_garbage(replica: &Replica, object: &DeadObject, local: &Digest) -> bool {
     local.hash == object.hash
-        && (replica.are_stats_flushed(&object.key, local.stats)
-            || is_removable(replica, local.stats, replica.now_ms()))
+        && (replica.flushes.are_stats_flushed(&object.key, local.stats)
+            || is_removable(replica, local.stats, replica.clock.now_ms()))
 }
 
 /// Waits for the operations that are currently in flight on this node. Then waits until every peer has started all requests that
@@ -202,7 +202,7 @@ async fn settle(installed: &InstalledRing, replica: &Replica, peers: &Peers) -> 
     if fault_injection::is_enabled("gc-ignores-in-flight-writes") {
         return Ok(());
     }
-    replica.grace_period().wait_for_in_flight().await;
+    replica.grace_period.wait_for_in_flight().await;
     // Peers start requests in the order in which they were sent, so a reply to a ping proves that all earlier requests have
     // started.
     let members = installed.view.ring().members.iter().filter(|member| installed.me != Some(member.index));
@@ -236,13 +236,16 @@ async fn remove(installed: &InstalledRing, replica: &Replica, objects: &[DeadObj
             let entries = Context::decode(entries).map_err(|error| Status::invalid_argument(error.to_string()))?;
             let replica_ids = installed.replica_node_ids(token);
             removals.extend(
-                replica.prune_version_vector(&storage_key, installed.view.epoch(), entries, replica_ids).await?,
+                replica
+                    .data
+                    .prune_version_vector(&storage_key, installed.view.epoch(), entries, replica_ids)
+                    .await?,
             );
             continue;
         }
         let may_remove =
             |current: &Digest| placement.pending.is_none() && is_requested_garbage(replica, object, current);
-        match replica.remove_garbage(&storage_key, installed.view.epoch(), may_remove).await? {
+        match replica.data.remove_garbage(&storage_key, installed.view.epoch(), may_remove).await? {
             Some(removal) => removals.push(removal),
             None => refused.push(position),
         }
@@ -264,7 +267,7 @@ async fn shrink(installed: &InstalledRing, replica: &Replica, objects: &[DeadObj
         let storage_key = storage_key(installed.view.token(&object.key), &object.key);
         let is_unchanged =
             |[before, _]: [u64; 2]| before == object.hash || fault_injection::is_enabled("changed-object-shrunk");
-        let (is_shrunk, commit) = replica.shrink(&storage_key, object.dead_from_ms, is_unchanged).await?;
+        let (is_shrunk, commit) = replica.data.shrink(&storage_key, object.dead_from_ms, is_unchanged).await?;
         refused.extend((!is_shrunk).then_some(position));
         commits.extend(commit);
     }
@@ -289,7 +292,8 @@ async fn repeat_missed_shrinking(
         if may_be_shrunk && object.dead_from_ms > 0 {
             let storage_key = storage_key(installed.view.token(&object.key), &object.key);
             // The next attempt waits for the commit.
-            let _ = replica.shrink(&storage_key, object.dead_from_ms, |[_, after]| after == object.hash).await?;
+            let _ =
+                replica.data.shrink(&storage_key, object.dead_from_ms, |[_, after]| after == object.hash).await?;
         }
     }
     Ok(())

@@ -67,8 +67,8 @@ impl Collector {
     async fn run_housekeeping(&self) {
         loop {
             tokio::time::sleep(self.interval).await;
-            self.replica.expire_recently_pruned();
-            if let Err(error) = self.replica.scan_marked_slots().await {
+            self.replica.data.expire_recently_pruned();
+            if let Err(error) = self.replica.flushes.scan_marked_slots().await {
                 tracing::warn!(%error, "cannot scan for flushed keys");
             }
         }
@@ -82,7 +82,7 @@ struct RescanAfterRestart<'a>(&'a Collector);
 impl Drop for RescanAfterRestart<'_> {
     fn drop(&mut self) {
         for slot in self.0.tracked.snapshot() {
-            self.0.replica.counters().schedule_scan(slot.into(), DUE_IMMEDIATELY);
+            self.0.replica.summary.counters.schedule_scan(slot.into(), DUE_IMMEDIATELY);
         }
     }
 }

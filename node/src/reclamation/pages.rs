@@ -154,7 +154,7 @@ impl Pages {
     /// Adds the collection of `page` to `live` if a key refers to it. Otherwise adds it to `orphans`, within the memory limit.
     fn classify(&mut self, replica: &Replica, view: &RingView, page: PageKey) -> Result<(), EngineError> {
         let read = |key: &Bytes| {
-            let stored = replica.stored(&storage_key(view.token(key), key))?;
+            let stored = replica.data.stored(&storage_key(view.token(key), key))?;
             Ok::<_, EngineError>(stored.and_then(|stored| Object::decode(stored).ok()).unwrap_or_default())
         };
         // The value of page 0 is a string: the name of the key under which the collection was stored.

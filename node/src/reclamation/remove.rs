@@ -87,7 +87,7 @@ impl<'a> Remover<'a> {
             let mut pass = Pass {
                 installed: &installed,
                 owned: self.collector.owned_slots(&installed),
-                now_ms: replica.now_ms(),
+                now_ms: replica.clock.now_ms(),
                 started: Instant::now(),
                 has_filled_a_wave: false,
                 failure: leader.check_all_reachable(&installed).err().map(|error| error.to_string()),
@@ -120,7 +120,7 @@ impl<'a> Remover<'a> {
         self.follow(pass, Section::Expiring, pass.now_ms).await?;
         if pass.failure.is_none() {
             // A younger tombstone must stay, because a delayed older write may still arrive.
-            let lifetime_ms = self.collector.replica.write_lifetime().as_millis() as u64;
+            let lifetime_ms = self.collector.replica.timestamper.write_lifetime().as_millis() as u64;
             self.follow(pass, Section::Deleted, pass.now_ms.saturating_sub(lifetime_ms + 1)).await?;
         }
         self.scan_flushed_slots(pass).await
@@ -132,7 +132,7 @@ impl<'a> Remover<'a> {
         let (cursor, budget) = &mut self.cursors[section as usize];
         budget.start_pass(&mut []);
         if cursor.start_cycle(replica, &pass.owned, 0, latest_ms) && section == Section::Expiring {
-            let flush = replica.flush_version();
+            let flush = replica.flushes.version();
             self.expired = ExpiredCounts { flush, ..ExpiredCounts::default() };
         }
         loop {
@@ -145,7 +145,7 @@ impl<'a> Remover<'a> {
             let (to_visit, blocked): (Vec<_>, Vec<_>) =
                 entries.into_iter().partition(|entry| self.needs_object(pass, entry));
             blocked.iter().for_each(|entry| self.postpone(pass, section, entry.position.at_ms, entry.key()));
-            replica.prefetch_digests(to_visit.iter().map(|entry| entry.storage_key.clone())).await;
+            replica.data.prefetch_digests(to_visit.iter().map(|entry| entry.storage_key.clone())).await;
             for entry in to_visit {
                 self.visit(pass, entry).await?;
             }
@@ -157,19 +157,21 @@ impl<'a> Remover<'a> {
         let (replica, slot) = (&self.collector.replica, entry.token.slot());
         !pass.is_blocked(slot)
             || entry.position.section == Section::Expiring
-                && (pass.may_shrink() || replica.may_have_flushed(slot) || replica.index.is_stale())
+                && (pass.may_shrink()
+                    || replica.flushes.may_have_flushed(slot)
+                    || replica.summary.index.is_stale())
     }
 
     async fn visit(&mut self, pass: &mut Pass<'_>, entry: IndexEntry) -> Result<(), EngineError> {
         let Collector { replica, removals, announced_expiries, .. } = self.collector;
         let (section, at_ms, slot) = (entry.position.section, entry.position.at_ms, entry.token.slot());
-        let (key, token, digest) = (entry.key(), entry.token, entry.digest(replica)?);
+        let (key, token, digest) = (entry.key(), entry.token, replica.data.indexed_digest(&entry)?);
         let units = LOOKUP_UNITS + scan_cost(digest.map_or(0, |digest| digest.stats.bytes()));
         self.cursors[section as usize].1.charge(units).await;
         let Some(Digest { hash, stats }) = digest.filter(|_| pass.installed.view.token(key) == token) else {
             return Ok(());
         };
-        if replica.are_stats_flushed(key, stats) {
+        if replica.flushes.are_stats_flushed(key, stats) {
             removals.flushed.insert(slot);
             return Ok(());
         }
@@ -213,7 +215,7 @@ impl<'a> Remover<'a> {
             while let Some(batch) =
                 reader.next_batch(&mut self.flush_budget).await.inspect_err(|_| removals.flushed.insert(slot))?
             {
-                for item in batch.iter().filter(|item| replica.is_flushed(&item.key, &item.object)) {
+                for item in batch.iter().filter(|item| replica.flushes.is_flushed(&item.key, &item.object)) {
                     if pass.installed.view.token(&item.key) == item.token {
                         self.add_to_wave(pass, item.removal_request(), Source::Flush, scan_cost(item.bytes()))
                             .await;

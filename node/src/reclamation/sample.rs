@@ -86,7 +86,7 @@ impl Sample {
         order: EvictionOrder,
         cursor: &mut Bytes,
     ) -> Result<Self, EngineError> {
-        let (start, now_ms, level) = (cursor.clone(), replica.now_ms(), installed.view.ring().level);
+        let (start, now_ms, level) = (cursor.clone(), replica.clock.now_ms(), installed.view.ring().level);
         let (mut sample, mut read_bytes, mut has_wrapped, mut last_slot) = (Self::default(), 0, false, None);
         loop {
             let range =
@@ -111,7 +111,7 @@ impl Sample {
                 }
                 read_bytes += item.bytes() as u64;
                 // Skip keys that a FLUSHDB has already deleted.
-                if !replica.is_flushed(&item.key, &item.object) {
+                if !replica.flushes.is_flushed(&item.key, &item.object) {
                     sample.add(replica, order, &item, now_ms, level);
                 }
                 *cursor = key;
@@ -146,7 +146,7 @@ impl Sample {
         let expires_at_ms = visible.expires_at_ms.filter(|_| item.object.dead_from_ms().is_some());
         let rank = match order {
             EvictionOrder::VolatileTtl => expires_at_ms.map(Hlc),
-            EvictionOrder::AllkeysLrm => replica.modified_at(&item.object),
+            EvictionOrder::AllkeysLrm => replica.timestamper.modified_at(&item.object),
             // A transaction reads its keys, so `rank_by_reads` finds its exact time.
             EvictionOrder::VolatileLru => expires_at_ms.and(item.object.max_timestamp()),
             EvictionOrder::AllkeysLru => item.object.max_timestamp(),
@@ -192,10 +192,13 @@ impl Sample {
         let ranking = by_first_replica.into_iter().map(|(member, candidates)| async move {
             let tokens = candidates.iter().map(|candidate| candidate.token.0).collect();
             let (remote_ms, replica) = (idle_times_ms(collector, member, tokens).await, &collector.replica);
-            let now_ms = replica.now_ms();
+            let now_ms = replica.clock.now_ms();
             for (at, candidate) in candidates.into_iter().enumerate() {
-                let idle_ms =
-                    replica.last_reads.idle_ms(candidate.token).min(*remote_ms.get(at).unwrap_or(&u64::MAX));
+                let idle_ms = replica
+                    .observers
+                    .last_reads
+                    .idle_ms(candidate.token)
+                    .min(*remote_ms.get(at).unwrap_or(&u64::MAX));
                 candidate.rank = candidate.rank.max(Hlc::from_wall(now_ms.saturating_sub(idle_ms)));
             }
         });

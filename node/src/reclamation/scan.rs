@@ -154,13 +154,13 @@ impl<'a> SlotReader<'a> {
     async fn prefetch_collections(&self, items: &[ScannedObject]) {
         let pages = items.iter().filter_map(|item| PageKey::from_stored(&item.key));
         let first_pages: BTreeSet<Bytes> = pages.map(|page| PageKey { number: 0, ..page }.stored_key()).collect();
-        self.replica.prefetch(&first_pages).await;
+        self.replica.data.prefetch(&first_pages).await;
         let collection_key = |page: &Bytes| {
-            let page = Object::decode(self.replica.local_copy(page).ok()?.item.object).ok()?;
+            let page = Object::decode(self.replica.data.local_copy(page).ok()?.item.object).ok()?;
             Some(page.visible_ignoring_expiry()?.string())
         };
         let collection_keys: Vec<Bytes> = first_pages.iter().filter_map(collection_key).collect();
-        self.replica.prefetch(collection_keys).await;
+        self.replica.data.prefetch(collection_keys).await;
     }
 }
 

@@ -37,7 +37,7 @@ impl Collector {
             Some((installed.view.ring().member_by_incarnation(reading.incarnation)?.index, reading.wall_ms))
         });
         let clocks: BTreeMap<MemberIndex, u64> =
-            of_peers.chain(installed.me.map(|me| (me, self.replica.now_ms()))).collect();
+            of_peers.chain(installed.me.map(|me| (me, self.replica.clock.now_ms()))).collect();
         let has_expired = |object: &DeadObject| {
             let list = &installed.placement(installed.view.token(&object.key)).preference;
             majority_time_ms(list, |member| clocks.get(&member).copied()) >= Some(object.dead_from_ms)

@@ -194,7 +194,7 @@ impl KeyCounter {
         let none_down = BTreeSet::new();
         let partitions = partitions_counted_locally(&installed_ring, &none_down);
         let slots = partitions.iter().flat_map(|&partition| token::slots(partition, installed_ring.view.count()));
-        let counters = self.replica.counters().database(Database::default());
+        let counters = self.replica.summary.counters.database(Database::default());
         slots.map(|slot| counters.keys_in(slot)).sum()
     }
 
@@ -208,11 +208,12 @@ impl KeyCounter {
         let Some(installed_ring) = self.ring.load() else { return Ok(0) };
         // Ask the peers for any `FLUSHDB` that this node has missed.
         self.coordinator.catch_up_on_flushes(&installed_ring).await;
-        let _ = self.replica.wait_until_decided(0..token::SLOTS, Instant::now() + UNDECIDED_TIMEOUT).await;
+        let _ =
+            self.replica.acceptor.wait_until_decided(0..token::SLOTS, Instant::now() + UNDECIDED_TIMEOUT).await;
         let partitions = partitions_counted_locally(&installed_ring, down);
         let partition_count = installed_ring.view.count();
         let slots = partitions.iter().flat_map(|&partition| token::slots(partition, partition_count));
-        let visible = self.replica.count_visible_keys(database, slots);
+        let visible = self.replica.flushes.count_visible_keys(database, slots);
         let is_counted = |slot| partitions.contains(&token::partition(slot_token(slot), partition_count));
         self.tombstone_collector.without_expired(database, is_counted, visible).await
     }

@@ -47,8 +47,8 @@ impl NodeMetrics {
 
     fn encode_gauges(&self, encoder: &mut DescriptorEncoder, node: &Overview) -> Result<(), fmt::Error> {
         let replica = &self.replica;
-        let oldest_hint_ms = replica.hints.oldest_ms().unwrap_or_else(|| replica.now_ms());
-        let hint_age_seconds = replica.now_ms().saturating_sub(oldest_hint_ms) / 1000;
+        let oldest_hint_ms = replica.hints.oldest_ms().unwrap_or_else(|| replica.clock.now_ms());
+        let hint_age_seconds = replica.clock.now_ms().saturating_sub(oldest_hint_ms) / 1000;
         let gauges = [
             ("annulus_ready", "Whether this node is ready for requests", u64::from(node.ready)),
             ("annulus_ring_epoch", "Epoch of the installed ring", node.epoch),
@@ -66,7 +66,7 @@ impl NodeMetrics {
             (
                 "annulus_tombstones",
                 "Tombstones of deleted keys stored on this node",
-                replica.counters().dead(0..usize::from(SLOTS)),
+                replica.summary.counters.dead(0..usize::from(SLOTS)),
             ),
             ("annulus_copying_partitions", "Partitions being copied to this node", node.copying_partitions.into()),
             ("annulus_moved_bytes", "Bytes received by rebalancing since startup", node.moved_bytes),
@@ -88,8 +88,9 @@ impl NodeMetrics {
 
     /// Encodes the gauges of database 0, and of the other databases that have data.
     fn encode_databases(&self, encoder: &mut DescriptorEncoder, keys: &[u64]) -> Result<(), fmt::Error> {
-        let bytes: Vec<u64> =
-            Database::of_clients().map(|database| self.replica.counters().database(database).bytes()).collect();
+        let bytes: Vec<u64> = Database::of_clients()
+            .map(|database| self.replica.summary.counters.database(database).bytes())
+            .collect();
         let gauges = [
             ("annulus_database_keys", "Keys of each database stored on this node", keys),
             ("annulus_database_bytes", "Bytes of keys and objects of each database stored on this node", &bytes),
@@ -169,7 +170,7 @@ impl Collector for NodeMetrics {
             (
                 "annulus_siblings_refused",
                 "Writes refused because their keys had too many siblings",
-                replica.siblings_refused(),
+                replica.data.siblings_refused(),
             ),
             ("annulus_evicted_keys", "Keys that this node has evicted from all replicas", node.evicted),
             ("annulus_collected", "Deleted or expired keys removed from all replicas", gc.collected),

@@ -79,7 +79,7 @@ impl SharedScripts {
             reply::Result::WallClockMs(time_ms) => Some(time_ms),
             _ => None,
         });
-        self.cache.flush(times.fold(self.cache.next_flush_ms(self.replica.now_ms()), u64::max));
+        self.cache.flush(times.fold(self.cache.next_flush_ms(self.replica.clock.now_ms()), u64::max));
         broadcast().await;
     }
 
@@ -124,7 +124,7 @@ impl SharedScripts {
         let has_scripts = !message.scripts.is_empty();
         self.merge(message);
         match has_scripts {
-            false => reply::Result::WallClockMs(self.cache.next_flush_ms(self.replica.now_ms())),
+            false => reply::Result::WallClockMs(self.cache.next_flush_ms(self.replica.clock.now_ms())),
             true if self.is_shutting_down.load(SeqCst) => {
                 failure_reply(failure::Code::NotAReplica, "the node is shutting down")
             }

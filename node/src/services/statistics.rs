@@ -149,7 +149,7 @@ impl Statistics {
     /// Returns the statistics for `INFO`. The metrics, the ring's web page and the status that the operator polls also use them.
     pub(crate) fn overview(&self) -> Overview {
         let installed_ring = self.ring.load();
-        let stored = self.replica.counters().total();
+        let stored = self.replica.summary.counters.total();
         let (hints, hint_bytes) = self.replica.hints.usage();
         let copy_progress = self.copier.progress();
         let disk = self.replica.engine().disk().unwrap_or_default();
@@ -159,7 +159,7 @@ impl Statistics {
             name: self.name.clone(),
             epoch: installed_ring.as_ref().map_or(0, |ring| ring.view.epoch()),
             keys: stored.live,
-            databases: self.replica.keys_by_database(),
+            databases: self.replica.flushes.keys_by_database(),
             bytes: stored.bytes,
             hints,
             hint_bytes,

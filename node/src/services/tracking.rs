@@ -90,7 +90,7 @@ impl Tracking {
     pub(crate) async fn subscribe_to_changes(&self) {
         if self.broker.has_tracking_clients() && self.is_supported_by_peers() {
             let (replica, own_id) = (&self.replica, self.ring.incarnation());
-            replica.change_tracker.subscribe(own_id, replica.now_ms());
+            replica.observers.change_tracker.subscribe(own_id, replica.clock.now_ms());
             self.peers.broadcast_without_delay(&Operation::SubscribeToChanges(uuid_bytes(own_id))).await;
         }
     }
@@ -98,7 +98,7 @@ impl Tracking {
     /// Starts or renews the subscription of another node. If a report to the subscriber was lost, replies with a failure, so that
     /// the subscriber counts this node as out of contact. `Stored` is the generic reply for success.
     pub(crate) fn handle_subscribe(&self, node: Uuid) -> reply::Result {
-        match self.replica.change_tracker.subscribe(node, self.replica.now_ms()) {
+        match self.replica.observers.change_tracker.subscribe(node, self.replica.clock.now_ms()) {
             true => reply::Result::Stored(Stored::default()),
             false => failure_reply(failure::Code::Unavailable, "key invalidations were not delivered"),
         }
@@ -111,7 +111,7 @@ impl Tracking {
 
     fn report_changes(&self) {
         // `rotate` starts a new interval, and returns the changes that are due. `any` means that any key may have changed.
-        let (subscribers, changed) = self.replica.change_tracker.rotate(self.replica.now_ms());
+        let (subscribers, changed) = self.replica.observers.change_tracker.rotate(self.replica.clock.now_ms());
         let mut messages = vec![Changed { any: changed.any, ..Changed::default() }];
         let mut bytes = 0;
         for (database, key) in changed.keys.iter().map(Database::decode_key) {
@@ -129,7 +129,7 @@ impl Tracking {
         let invalidate_all = [Changed { any: true, ..Changed::default() }];
         for node in subscribers {
             let messages =
-                if self.replica.change_tracker.take_gap(node) { &invalidate_all[..] } else { &messages };
+                if self.replica.observers.change_tracker.take_gap(node) { &invalidate_all[..] } else { &messages };
             match self.peers.by_incarnation(node) {
                 Some(peer) => messages.iter().for_each(|message| self.send_changes(&peer, message)),
                 None if node == self.ring.incarnation() => {
@@ -144,11 +144,11 @@ impl Tracking {
         let (replica, node) = (self.replica.clone(), peer.incarnation());
         let sent = peer.send(NO_KEY, ANY_EPOCH, Operation::Changed(message.clone()), move |response| {
             if !is_confirmed(&response) {
-                replica.change_tracker.mark_gap(node);
+                replica.observers.change_tracker.mark_gap(node);
             }
         });
         if sent.is_err() {
-            self.replica.change_tracker.mark_gap(node);
+            self.replica.observers.change_tracker.mark_gap(node);
         }
     }
 
@@ -173,7 +173,7 @@ impl Subscriptions {
     fn renew(&self, tracking: &Tracking) {
         let now = Instant::now();
         let own_id = tracking.ring.incarnation();
-        tracking.replica.change_tracker.subscribe(own_id, tracking.replica.now_ms());
+        tracking.replica.observers.change_tracker.subscribe(own_id, tracking.replica.clock.now_ms());
         for peer in tracking.peers.all().iter().filter(|peer| supports_tracking(peer)) {
             let (confirmed, node) = (self.confirmed.clone(), peer.incarnation());
             let _ =

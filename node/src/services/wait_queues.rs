@@ -31,7 +31,7 @@ use uuid::Uuid;
 const NO_PLACEMENT_EPOCH: u64 = 0;
 
 /// Adds blocked clients to the wait queues of their keys, and wakes them in order. The queues that this node owns are stored in
-/// `replica.wait_queues`.
+/// `replica.observers.wait_queues`.
 pub(crate) struct WaitQueues {
     ring: Arc<RingState>,
     replica: Arc<Replica>,
@@ -54,20 +54,22 @@ impl WaitQueues {
         let replica = &self.replica;
         loop {
             // `next_due` waits until some queues may have a client to wake.
-            for awaited in replica.wait_queues.next_due(|| replica.now_ms()).await {
-                let now_ms = replica.now_ms();
+            for awaited in replica.observers.wait_queues.next_due(|| replica.clock.now_ms()).await {
+                let now_ms = replica.clock.now_ms();
                 // `version` changes with the key's value, so that clients are not woken again for a value that they could not use.
                 let (available, version) = if awaited.is_slot_lock() {
                     // Only one client at a time can hold the lock of a hash slot.
-                    (usize::from(!replica.wait_queues.is_slot_lock_held(&awaited, now_ms)), now_ms)
+                    (usize::from(!replica.observers.wait_queues.is_slot_lock_held(&awaited, now_ms)), now_ms)
                 } else {
-                    replica.prefetch([&awaited.key]).await;
-                    let Ok(local) = replica.local_copy(&awaited.key) else { continue };
+                    replica.data.prefetch([&awaited.key]).await;
+                    let Ok(local) = replica.data.local_copy(&awaited.key) else { continue };
                     let Ok(object) = Object::decode(local.item.object) else { continue };
-                    let object = replica.without_flushed(&awaited.key, object);
+                    let object = replica.flushes.without_flushed(&awaited.key, object);
                     (available_items(&object, &awaited.condition, now_ms), local.hash)
                 };
-                for (node, number) in replica.wait_queues.select_to_wake(&awaited, available, version, now_ms) {
+                for (node, number) in
+                    replica.observers.wait_queues.select_to_wake(&awaited, available, version, now_ms)
+                {
                     self.wake(node, number);
                 }
             }
@@ -78,7 +80,7 @@ impl WaitQueues {
     fn wake(&self, node: Uuid, number: u64) {
         // The reply is ignored. A lost wakeup only causes a delay, because blocked clients also poll periodically.
         if node == self.ring.incarnation() {
-            self.replica.wait_queues.wake_client(number);
+            self.replica.observers.wait_queues.wake_client(number);
         } else if let Some(peer) = self.peers.by_incarnation(node) {
             let (no_key, on_reply) = (Bytes::new(), drop);
             let _ = peer.send(no_key, NO_PLACEMENT_EPOCH, Operation::WakeClient(number), on_reply);
@@ -88,14 +90,14 @@ impl WaitQueues {
     /// Adds a client to wait queues, and returns a future that completes when the client is woken. Returns `None` if any of the
     /// queues has no usable owner.
     pub(crate) fn join(&self, awaited: &[AwaitedKey], position: WaitPosition) -> Option<BoxFuture<'static, ()>> {
-        let woken = self.replica.wait_queues.register_client(position.number);
+        let woken = self.replica.observers.wait_queues.register_client(position.number);
         let is_leaving = false;
         self.notify_queue_owners(awaited, position, is_leaving).then(|| woken.map(drop).boxed())
     }
 
     /// Removes a client from its wait queues.
     pub(crate) fn leave(&self, awaited: &[AwaitedKey], position: WaitPosition) {
-        self.replica.wait_queues.unregister_client(position.number);
+        self.replica.observers.wait_queues.unregister_client(position.number);
         let is_leaving = true;
         self.notify_queue_owners(awaited, position, is_leaving);
     }
@@ -143,8 +145,8 @@ impl WaitQueues {
             awaited.filter(|awaited| !self.forward_if_disk_full(awaited, wait)).collect();
         let (replica, client) = (&self.replica, (Uuid::from_slice(node).ok()?, *number));
         match is_leaving {
-            true => replica.wait_queues.leave(&awaited, *since_ms, client),
-            false => replica.wait_queues.enter(&awaited, *since_ms, client, replica.now_ms()),
+            true => replica.observers.wait_queues.leave(&awaited, *since_ms, client),
+            false => replica.observers.wait_queues.enter(&awaited, *since_ms, client, replica.clock.now_ms()),
         }
         Some(reply::Result::Stored(Stored::default()))
     }

@@ -52,8 +52,8 @@ async fn assert_restored_exactly(engine: &MemoryEngine, now_ms: u64) {
     assert_eq!(with_checkpoint.scan_stats(Keyspace::Data).scans, 0, "objects were scanned despite the checkpoint");
     assert!(without_checkpoint.scan_stats(Keyspace::Data).scans > 0 && log_record_count(&without_checkpoint) == 0);
     // The leaves are those of the anti-entropy Merkle tree.
-    assert!(restored.leaves().checksums(0..LEAVES).eq(recounted.leaves().checksums(0..LEAVES)));
-    let (actual, expected) = (restored.counters(), recounted.counters());
+    assert!(restored.summary.leaves.checksums(0..LEAVES).eq(recounted.summary.leaves.checksums(0..LEAVES)));
+    let (actual, expected) = (&restored.summary.counters, &recounted.summary.counters);
     for slot in 0..usize::from(SLOTS) {
         let slots = || slot..slot + 1;
         // For a range of hash slots, `of_slots` sums the counters, and `dead` counts the tombstones.
@@ -64,12 +64,12 @@ async fn assert_restored_exactly(engine: &MemoryEngine, now_ms: u64) {
     }
     for database in Database::of_clients().take(4) {
         let counts = async |replica: &Replica| {
-            let (counters, slots) = (replica.counters().database(database), 0..usize::from(SLOTS));
+            let (counters, slots) = (replica.summary.counters.database(database), 0..usize::from(SLOTS));
             let by_slot: Vec<u64> = slots.clone().map(|slot| counters.keys_in(slot)).collect();
             (
                 counters.keys(),
                 counters.bytes(),
-                replica.count_visible_keys(database, slots).await.unwrap(),
+                replica.flushes.count_visible_keys(database, slots).await.unwrap(),
                 by_slot,
             )
         };
@@ -79,7 +79,7 @@ async fn assert_restored_exactly(engine: &MemoryEngine, now_ms: u64) {
     // A slot is due if the garbage collector must scan it, for example for expired keys.
     let is_missed = |slot: &usize| expected.is_due(*slot, hour_later) && !actual.is_due(*slot, hour_later);
     // After `FLUSHDB`, a recount marks all slots as due, so its result cannot be compared with the checkpoint.
-    let was_never_flushed = recounted.flush_version() == 0;
+    let was_never_flushed = recounted.flushes.version() == 0;
     if was_never_flushed {
         assert_eq!((0..usize::from(SLOTS)).find(is_missed), None, "the collector would miss a slot");
     }

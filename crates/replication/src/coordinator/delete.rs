@@ -55,7 +55,7 @@ impl WriteAttempt<'_> {
             let lookup = self.look_up(mode).await?;
             let backdated = match lookup {
                 // After a recent flush, the tombstone would hide nothing more.
-                Lookup::Missing(timestamp) if replica.is_timestamp_flushed(key, timestamp) => {
+                Lookup::Missing(timestamp) if replica.flushes.is_timestamp_flushed(key, timestamp) => {
                     return Ok(not_found(timestamp));
                 }
                 Lookup::Missing(timestamp) => Some(timestamp),
@@ -67,7 +67,7 @@ impl WriteAttempt<'_> {
             if lock.is_err() && self.are_all_replicas_up() {
                 return Ok(StepResult::Locked);
             }
-            if lookup == Lookup::Exists && self.local_object()?.visible(replica.now_ms()).is_none() {
+            if lookup == Lookup::Exists && self.local_object()?.visible(replica.clock.now_ms()).is_none() {
                 continue;
             }
             let mode = backdated.map_or(mode, TimestampMode::Final);
@@ -88,11 +88,11 @@ impl WriteAttempt<'_> {
     async fn look_up(&self, mode: TimestampMode) -> Result<Lookup, AttemptError> {
         let Self { coordinator, installed, key, token, .. } = *self;
         let replica = &coordinator.quorum.replica;
-        let now = replica.now();
-        replica.prefetch([key]).await;
+        let now = replica.clock.now();
+        replica.data.prefetch([key]).await;
         match self.local_object()? {
             local if local.is_transactional() => return Ok(Lookup::Claimed),
-            local if local.visible(replica.now_ms()).is_some() => return Ok(Lookup::Exists),
+            local if local.visible(replica.clock.now_ms()).is_some() => return Ok(Lookup::Exists),
             _ => {}
         }
         let started = match mode {
@@ -104,8 +104,8 @@ impl WriteAttempt<'_> {
         // Delays the removal of tombstones until the value that is read has been stored.
         let _operation = replica.grace_period_guard();
         let Some(found) = self.read_all_replicas().await else { return Ok(Lookup::Unknown) };
-        if found.visible(replica.now_ms()).is_some() {
-            replica.merge(token, key, found.encode(), installed.view.placement_epoch(token)).await?;
+        if found.visible(replica.clock.now_ms()).is_some() {
+            replica.data.merge(token, key, found.encode(), installed.view.placement_epoch(token)).await?;
             return Ok(Lookup::Exists);
         }
         // While a partition moves, a recent write may be only in the other list and in hints.
@@ -113,14 +113,16 @@ impl WriteAttempt<'_> {
             return Ok(Lookup::Unknown);
         }
         // A sibling may have lost to a recent tombstone. gRPC clients still see it, so the deletion must replace it.
-        let after_siblings = found.max_timestamp().filter(|_| found.is_live_at(replica.now_ms()));
+        let after_siblings = found.max_timestamp().filter(|_| found.is_live_at(replica.clock.now_ms()));
         let timestamp = started.minus_ms(BACKDATING_MS).max(after_siblings.unwrap_or_default().next());
         Ok(Lookup::Missing(timestamp))
     }
 
     fn local_object(&self) -> Result<Object, ReplicaError> {
         let replica = &self.coordinator.quorum.replica;
-        Ok(replica.without_flushed(self.key, decode_object(replica.local_copy(self.key)?.item.object)?))
+        Ok(replica
+            .flushes
+            .without_flushed(self.key, decode_object(replica.data.local_copy(self.key)?.item.object)?))
     }
 
     fn are_all_replicas_up(&self) -> bool {

@@ -72,7 +72,7 @@ impl Coordinator {
             (self.check_majorities(&announced), Cutoff::from_clocks(announced.clocks.values().copied().collect()));
         // Such a cutoff would advance all clocks to it, and no tombstone would be collected until then.
         let is_distant =
-            limits.guards_clock && cutoff.timestamp > self.quorum.replica.now().plus_ms(Clock::DRIFT_MAX_MS);
+            limits.guards_clock && cutoff.timestamp > self.quorum.replica.clock.now().plus_ms(Clock::DRIFT_MAX_MS);
         if majorities.is_err() || is_distant {
             // Cancel the flush: a `Flush` without cutoffs hides nothing, and unblocks transactions.
             self.broadcast(&Operation::Flush(Flush { id, until: Vec::new() }), limits.replica_timeout).await?;
@@ -83,7 +83,7 @@ impl Coordinator {
         let flush = Flush { id, until: until.collect() };
         // The broadcast reaches only members of the ring. If this node is not a member, it applies the flush here.
         if self.quorum.installed()?.me.is_none() {
-            self.quorum.replica.flush(&flush.until).await?;
+            self.quorum.replica.flushes.flush(&flush.until).await?;
         }
         let mut flushed = self.broadcast(&Operation::Flush(flush), forward_timeout(limits)).await?;
         // Do not count nodes that missed the first phase. A transaction that read from such a node may have a timestamp after the
@@ -203,17 +203,17 @@ impl Coordinator {
     /// Handles the first phase: blocks transactions, and returns this node's clock.
     pub fn handle_announce_flush(&self, AnnounceFlush { id, database }: AnnounceFlush) -> reply::Result {
         let (replica, deadline) = (&self.quorum.replica, Instant::now() + forward_timeout(&self.quorum.limits));
-        replica.announced_flushes().announce(id, database.and_then(Database::from_number), deadline);
-        reply::Result::Now(replica.time_for_flush().0)
+        replica.flushes.announced.announce(id, database.and_then(Database::from_number), deadline);
+        reply::Result::Now(replica.clock.time_for_flush().0)
     }
 
     /// Handles the second phase: hides the values up to the cutoff, and unblocks transactions.
     pub async fn handle_flush(&self, flush: &Flush) -> reply::Result {
         let replica = &self.quorum.replica;
-        let stored = replica.flush(&flush.until).await;
-        let was_still_blocking = replica.announced_flushes().end(flush.id);
+        let stored = replica.flushes.flush(&flush.until).await;
+        let was_still_blocking = replica.flushes.announced.end(flush.id);
         match stored {
-            Ok(()) if was_still_blocking => reply::Result::Now(replica.now().0),
+            Ok(()) if was_still_blocking => reply::Result::Now(replica.clock.now().0),
             Ok(()) => {
                 failure_reply(failure::Code::Unavailable, "the flush arrived too late: modified keys may remain")
             }

@@ -166,10 +166,10 @@ impl Coordinator {
         wanted: &Wanted,
         started: Option<Instant>,
     ) -> Result<ReadOutcome, AttemptError> {
-        self.quorum.replica.wall.settled().await;
+        self.quorum.replica.clock.wall.settled().await;
         let mut read_permit = None;
         if self.uses_local_copies(options) {
-            self.quorum.replica.prefetch([key]).await;
+            self.quorum.replica.data.prefetch([key]).await;
             read_permit = self.quorum.replica.wait_until_readable(key).await.ok();
         }
         self.quorum.check_key(key)?;
@@ -210,7 +210,9 @@ impl Coordinator {
             let read_permit = self.quorum.replica.try_permit(token, key);
             self.quorum.check_key(key).ok()?;
             let key_read = self.key_read(installed, (token, key), options, read_permit);
-            if self.quorum.replica.needs_prefetch(key_read.token, key) || self.quorum.replica.wall.is_in_doubt() {
+            if self.quorum.replica.data.needs_prefetch(key_read.token, key)
+                || self.quorum.replica.clock.wall.is_in_doubt()
+            {
                 None
             } else {
                 self.read_locally(installed, &key_read)
@@ -241,7 +243,7 @@ impl Coordinator {
         let is_lease_eligible = read_permit.is_some()
             && allows_lease
             && self.quorum.is_lease_eligible(installed, list, needed)
-            && !self.quorum.replica.may_be_unreplicated(token);
+            && !self.quorum.replica.unreplicated.may_contain(token);
         let nearby = if read_permit.is_none() && needed > 1 { self.nearby_replica(installed, list) } else { None };
         let is_outsider = installed.me.is_some_and(|me| !list.contains(&me));
         KeyRead {
@@ -280,10 +282,10 @@ impl Coordinator {
             let object =
                 decode_object(local.object(key_read.token, &key_read.key, key_read.placement_epoch)?.value)?;
             // Check after the read, because an unreplicated write may have changed the local copy meanwhile.
-            Ok((object, key_read.needed == 1 || !replica.may_be_unreplicated(key_read.token)))
+            Ok((object, key_read.needed == 1 || !replica.unreplicated.may_contain(key_read.token)))
         });
         let (object, is_replicated) = read.ok()??;
-        is_replicated.then(|| replica.without_flushed(&key_read.key, object))
+        is_replicated.then(|| replica.flushes.without_flushed(&key_read.key, object))
     }
 }
 

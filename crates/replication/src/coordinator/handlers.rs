@@ -53,7 +53,8 @@ impl Coordinator {
         let token = installed.view.token(key);
         let target = uuid_from("incarnation", &hint.incarnation).map_err(invalid_request)?;
         if target == self.quorum.ring.incarnation() {
-            let durable = self.quorum.replica.merge_refused_hint(token, key, hint.object, placement_epoch).await;
+            let durable =
+                self.quorum.replica.data.merge_refused_hint(token, key, hint.object, placement_epoch).await;
             let durable = durable.map_err(|error| self.quorum.error_reply(error))?;
             return Ok(reply_when_durable(durable, Stored::default()));
         }
@@ -81,7 +82,7 @@ impl Coordinator {
     }
 
     async fn read_for_peer(&self, installed: &InstalledRing, read: &Read) -> Result<reply::Result, ReplicaError> {
-        self.quorum.replica.prefetch(read.items.iter().map(|item| &item.key)).await;
+        self.quorum.replica.data.prefetch(read.items.iter().map(|item| &item.key)).await;
         for _ in 0..READ_ATTEMPTS_MAX {
             let permit = self.quorum.replica.wait_until_all_readable(&read.items, |item| &item.key).await?;
             let reply =
@@ -128,7 +129,7 @@ impl Coordinator {
             let wants_lease = read.accepts_lease && requester_hash.is_none();
             let has_lease = wants_lease && self.has_lease_for_peer(installed, (token, key), permit);
             let object = last_copy.insert(local.object(token, key, *placement_epoch)?).value.clone();
-            let has_lease = has_lease && !replica.may_be_unreplicated(token);
+            let has_lease = has_lease && !replica.unreplicated.may_contain(token);
             let fits = object.len() <= SMALL_BYTES_MAX && bytes + object.len() <= REPLY_BYTES_MAX;
             if wants_lease && read.items.len() > 1 && !(has_lease && fits) {
                 // The requester reads this key again on its own.
@@ -179,7 +180,7 @@ impl Coordinator {
         let (write, options) = write_from_message(message).map_err(invalid_request)?;
         let (write, timestamps) = (&write, &Timestamps::received(timestamp_mode));
         let written = async {
-            self.quorum.replica.wall.settled().await;
+            self.quorum.replica.clock.wall.settled().await;
             let attempt = WriteAttempt { coordinator: self, installed, key, token, write, options, timestamps };
             let (_, w) = installed.view.ring().quorums.for_list(installed.placement(token).preference.len());
             let written = tokio::select! {
@@ -208,7 +209,7 @@ impl Coordinator {
                 timestamp,
                 context,
                 existed: written.existed,
-                now: self.quorum.replica.now().0,
+                now: self.quorum.replica.clock.now().0,
                 outcome: Bytes::new(),
             })
         };

@@ -11,11 +11,9 @@ use crate::quorum::codec::decode_error;
 use crate::quorum::forward::unreachable_error;
 use crate::quorum::replicate::Replication;
 use crate::quorum::timestamps::{BACKDATING_MS, Timestamps, outcome_unknown};
-use crate::replica::{
-    CoordinatedWrite, OnTransactionalKey, OperationGuard, ReplicaError, RollbackMark, UnreplicatedWrite,
-};
+use crate::replica::{CoordinatedWrite, OnTransactionalKey, OperationGuard, ReplicaError, UnreplicatedWrite};
 use crate::ring_state::InstalledRing;
-use crate::storage::Submitted;
+use crate::storage::{RollbackMark, Submitted};
 use annulus_proto::v1::request::Operation;
 use annulus_proto::v1::{Coordinate, coordinate};
 use annulus_store::{Causality, Consistency, RequestError, Write, Written};
@@ -62,8 +60,8 @@ impl Coordinator {
     /// Executes a client's write.
     pub async fn write(&self, key: &Bytes, write: &Write, options: Consistency) -> Result<Written, RequestError> {
         let replica = &self.quorum.replica;
-        replica.wall.settled().await;
-        let (mark, timestamps) = (replica.wall.mark(), Timestamps::new(replica, &write.payload, None));
+        replica.clock.wall.settled().await;
+        let (mark, timestamps) = (replica.clock.wall.mark(), Timestamps::new(replica, &write.payload, None));
         let installed = &self.quorum.installed()?;
         let token = installed.view.token(key);
         WriteAttempt { coordinator: self, installed, key, token, write, options, timestamps: &timestamps }
@@ -121,10 +119,10 @@ impl<'a> WriteAttempt<'a> {
         let written = quorum.retry_on_new_ring(attempt).await?;
         // Do not acknowledge a write whose timestamp is too old, for example after a long pause of this node. The write may have
         // lost to a transaction that did not see it but has a later timestamp.
-        if timestamps.age() >= replica.write_lifetime() {
+        if timestamps.age() >= replica.timestamper.write_lifetime() {
             return Err(RequestError::TimedOut(quorum.limits.request_timeout));
         }
-        if replica.wall.was_wrong(mark).await { Err(outcome_unknown()) } else { Ok(written) }
+        if replica.clock.wall.was_wrong(mark).await { Err(outcome_unknown()) } else { Ok(written) }
     }
 
     /// Performs steps until the attempt ends. Rare steps are boxed, to keep the future small for the usual one, `Store`.
@@ -184,7 +182,7 @@ impl<'a> WriteAttempt<'a> {
         let Some(coordinated) = forwarded.await? else { return Ok(StepResult::Declined) };
         let timestamp = Hlc(coordinated.timestamp);
         // Advance the local clock. If it stayed behind, the replicas would reject this node's next write.
-        coordinator.quorum.replica.observe(timestamp);
+        coordinator.quorum.replica.clock.observe(timestamp);
         let context = Context::decode_from_peer(&coordinated.context).map_err(decode_error)?;
         Ok(StepResult::Written(Written { timestamp, context, existed: coordinated.existed }))
     }
@@ -198,13 +196,13 @@ impl<'a> WriteAttempt<'a> {
         let Self { coordinator, installed, key, token, write, .. } = *self;
         let placement_epoch = installed.view.placement_epoch(token);
         let replica = &coordinator.quorum.replica;
-        replica.prefetch([key]).await;
+        replica.data.prefetch([key]).await;
         let on_transactional_key = match write.causality {
             Causality::Overwrite if on_claim == OnClaim::Bypass => OnTransactionalKey::Overwrite,
             // A value that a transaction has written, or may have written, must be overwritten in a transaction.
             Causality::Overwrite => {
-                let mark = replica.wait_for_rollbacks().await;
-                if replica.is_written_by_undecided(token, key) {
+                let mark = replica.committer().wait_for_rollbacks().await;
+                if replica.acceptor.is_written_by_undecided(token, key) {
                     return Ok(None);
                 }
                 OnTransactionalKey::Reject { mark }
@@ -217,8 +215,8 @@ impl<'a> WriteAttempt<'a> {
             }
         };
         // No tombstone is collected while the guard is held. Otherwise an in-flight copy could resurrect the key.
-        let (guard, mark) = (replica.grace_period_guard(), replica.mark_before_write());
-        let unreplicated = replica.begin_unreplicated(token);
+        let (guard, mark) = (replica.grace_period_guard(), replica.committer().mark_before_write());
+        let unreplicated = replica.unreplicated.begin(token, &replica.read_leases);
         let time_limit = coordinator.quorum.limits.request_timeout;
         // This waits only if the commit queue is full.
         let coordinated = timeout(
@@ -266,7 +264,9 @@ impl<'a> WriteAttempt<'a> {
         let replica = &coordinator.quorum.replica;
         replication.wait_for_quorum().await?;
         unreplicated.end();
-        if replica.has_failed_since(mark) && !fault_injection::is_enabled("lease-kept-after-failed-local-write") {
+        if replica.committer().has_failed_since(mark)
+            && !fault_injection::is_enabled("lease-kept-after-failed-local-write")
+        {
             // A local disk write has failed, so this write may exist only on other replicas. Stop serving reads under leases.
             replica.read_leases.drop_all_slots();
         }
@@ -282,7 +282,7 @@ impl<'a> WriteAttempt<'a> {
             return Err(match timestamp_mode {
                 TimestampMode::Within(_) => AttemptError::Retry,
                 TimestampMode::Proposed(_) | TimestampMode::Final(_) => {
-                    AttemptError::TimestampRejected(replica.now())
+                    AttemptError::TimestampRejected(replica.clock.now())
                 }
             });
         }
@@ -294,7 +294,7 @@ impl<'a> WriteAttempt<'a> {
             && write.causality == Causality::Overwrite
             && !fault_injection::is_enabled("future-timestamp-ignored")
         {
-            replica.observe(future);
+            replica.clock.observe(future);
             let fetched = Box::pin(self.fetch_distant_value(future)).await;
             if fetched.map_err(AttemptError::after_unknown_outcome)? {
                 return Ok(StepResult::Outdated(written, timestamp_mode, future));
@@ -308,14 +308,14 @@ impl<'a> WriteAttempt<'a> {
     async fn fetch_distant_value(&self, future: Hlc) -> Result<bool, AttemptError> {
         let Self { coordinator, installed, key, token, .. } = *self;
         let replica = &coordinator.quorum.replica;
-        if replica.now() > future {
+        if replica.clock.now() > future {
             return Ok(true);
         }
         let _operation = replica.grace_period_guard();
         let found = coordinator.read(key.clone(), Consistency::majority(installed.view.ring().quorums)).await?;
-        let is_found = found.max_timestamp() > Some(replica.now());
+        let is_found = found.max_timestamp() > Some(replica.clock.now());
         if is_found {
-            replica.merge(token, key, found.encode(), installed.view.placement_epoch(token)).await?;
+            replica.data.merge(token, key, found.encode(), installed.view.placement_epoch(token)).await?;
         }
         Ok(is_found)
     }
@@ -327,7 +327,7 @@ impl<'a> WriteAttempt<'a> {
         let timestamp_mode = timestamps.local_mode();
         let guard = coordinator.quorum.replica.grace_period_guard();
         let CoordinatedWrite { encoded, written, .. } =
-            coordinator.quorum.replica.coordinate_blind(key, write, timestamp_mode)?;
+            coordinator.quorum.replica.data.coordinate_blind(key, write, timestamp_mode)?;
         let (no_local_copy, timestamped_at) = (None, Instant::now());
         let replication = self.replication(encoded, no_local_copy, guard);
         replication.start();

@@ -48,7 +48,7 @@ impl Coordinator {
             writes.iter().map(|(key, _)| slot(key).reverse_bits()).zip(0..).collect();
         order.sort_unstable();
         // Sharing requires a data level at which a write keeps its timestamp across retries.
-        let may_share = replica.uses_single_timestamp();
+        let may_share = replica.timestamper.uses_single_timestamp();
         let sharing =
             order.chunk_by(|first, second| first.0 == second.0).filter(|slot| may_share && slot.len() > 1);
         let sharing_keys = Vec::from_iter(sharing.flatten().map(|&(_, index)| writes[index].0.clone()));
@@ -63,11 +63,11 @@ impl Coordinator {
             let is_same_slot = |other: usize| order.get(other).is_some_and(|other| other.0 == order[position].0);
             let continues_slot = position > 0 && is_same_slot(position - 1);
             let is_shared = may_share && (continues_slot || is_same_slot(position + 1));
-            let age_max = if continues_slot { replica.write_lifetime() / 2 } else { RENEWAL_AGE };
+            let age_max = if continues_slot { replica.timestamper.write_lifetime() / 2 } else { RENEWAL_AGE };
             if is_shared && shared.is_none_or(|shared| shared.chosen_at.elapsed() > age_max) {
                 shared = Some(SharedTimestamp {
                     chosen_at: Instant::now(),
-                    timestamp: replica.write_timestamp(newest),
+                    timestamp: replica.clock.write_timestamp(newest),
                 });
             }
             (order[position].1, shared.filter(|_| is_shared))
@@ -95,12 +95,12 @@ impl Coordinator {
         let may_group = writes[group[0].0].1.payload != Payload::Tombstone
             && !peers.diagnosis().is_dispensable
             && !replica.committer().has_backlog();
-        replica.prefetch(group.iter().map(|(index, _)| &writes[*index].0).filter(|_| may_group)).await;
-        replica.wall.settled().await;
+        replica.data.prefetch(group.iter().map(|(index, _)| &writes[*index].0).filter(|_| may_group)).await;
+        replica.clock.wall.settled().await;
         let Some(installed) = &ring.load() else {
             return group.iter().map(|(index, _)| (*index, Err(RequestError::NoRing))).collect();
         };
-        let mark = replica.wall.mark();
+        let mark = replica.clock.wall.mark();
         let timestamps: Vec<_> = group
             .iter()
             .map(|&(index, shared)| Timestamps::new(replica, &writes[index].1.payload, shared))

@@ -26,10 +26,10 @@ impl Coordinator {
     ) -> Result<(), RequestError> {
         let (quorum, replica) = (&self.quorum, &self.quorum.replica);
         quorum.check_key(key)?;
-        replica.wall.settled().await;
+        replica.clock.wall.settled().await;
         // Backdate the values like the result of a transaction, so that a concurrent plain write is ordered after them.
-        let (now, context) = (replica.now(), replaced.context());
-        let earliest = replica.earliest_timestamp(key, now).unwrap_or(now);
+        let (now, context) = (replica.clock.now(), replaced.context());
+        let earliest = replica.timestamper.earliest_timestamp(key, now).unwrap_or(now);
         let mut timestamp = earliest.max(replaced.max_timestamp().unwrap_or_default());
         let is_overwrite =
             values.len() == 1 && quorum.installed()?.view.ring().level >= DATA_LEVEL_MARKED_OVERWRITES;

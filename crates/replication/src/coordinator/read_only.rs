@@ -40,8 +40,11 @@ impl Coordinator {
                 }
             }
             // Any writes are discarded, so the writer's identity (its actor) and the timestamp are only placeholders.
-            let write_context =
-                replica.transaction_write_context(placeholder_actor(), &mut replica.stopped_clock(), None);
+            let write_context = replica.timestamper.transaction_write_context(
+                placeholder_actor(),
+                &mut replica.clock.stopped(),
+                None,
+            );
             // `slot: None` means that the program is not confined to one hash slot.
             let snapshot = Snapshot { objects: objects.clone(), slot: None, write_context };
             match self.transactions.programs.run_on_snapshot(program, snapshot).await? {

@@ -60,7 +60,7 @@ impl Coordinator {
         });
         let mut page = merge_pages(pages.await?, items_max).map_err(decode_error)?;
         for (key, object) in &mut page.items {
-            *object = self.quorum.replica.without_flushed(key, std::mem::take(object));
+            *object = self.quorum.replica.flushes.without_flushed(key, std::mem::take(object));
         }
         Ok(page)
     }

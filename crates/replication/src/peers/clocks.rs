@@ -68,7 +68,7 @@ impl Peers {
 
     /// Answers a peer's request for this node's time.
     pub fn handle_read_clock(&self, request: ReadClock) -> reply::Result {
-        let clock = &self.replica.wall;
+        let clock = &self.replica.clock.wall;
         if request.has_stepped {
             clock.vote_wanted.notify_one();
         }
@@ -87,25 +87,25 @@ impl Peers {
 
     /// Waits for any pending vote, and returns whether this node may delete data because of its time.
     pub async fn is_time_confirmed(&self) -> bool {
-        self.replica.wall.settled().await;
+        self.replica.clock.wall.settled().await;
         !self.clock_status().is_unconfirmed
     }
 
     /// Starts a vote because a peer has connected: this node may have been suspended, or the peer may complete a majority.
     pub(super) fn vote_after_connecting(&self) {
         let is_only_stream = || self.all().iter().filter(|peer| peer.has_stream()).count() == 1;
-        if self.replica.wall.offset().is_some() && (!self.clock_status().is_certain || is_only_stream()) {
+        if self.replica.clock.wall.offset().is_some() && (!self.clock_status().is_certain || is_only_stream()) {
             self.clock_status.lock().was_cut_off = true;
-            self.replica.wall.await_vote(STEP_WAIT_MAX);
+            self.replica.clock.wall.await_vote(STEP_WAIT_MAX);
         }
-        self.replica.wall.vote_wanted.notify_one();
+        self.replica.clock.wall.vote_wanted.notify_one();
     }
 
     /// Holds votes on this node's clock, from its first ring until the future is dropped.
     pub fn guard_clock(self: Arc<Self>) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let _ = self.ring.watch().wait_for(|&epoch| epoch > 0).await;
-            let (clock, mut is_first) = (&self.replica.wall, true);
+            let (clock, mut is_first) = (&self.replica.clock.wall, true);
             if self.limits.guards_clock {
                 clock.await_vote(FIRST_POLL_TIMEOUT + POLL_TIMEOUT);
             }
@@ -120,7 +120,7 @@ impl Peers {
 
     /// Holds one vote, and applies its result. Returns whether the majority agrees with the system clock.
     async fn vote(&self, ring: &Ring, is_first: bool) -> bool {
-        let (clock, previous) = (&self.replica.wall, self.clock_status());
+        let (clock, previous) = (&self.replica.clock.wall, self.clock_status());
         let system = clock.measure_system_offset();
         let (in_use, has_stepped) = (clock.offset().unwrap_or(system), clock.has_stepped(system));
         let (mut vote, is_certain) = (Vote::new(system, in_use), previous.is_certain && !has_stepped);
@@ -138,7 +138,7 @@ impl Peers {
             let offset = result.unwrap_or(in_use);
             clock.set(system, offset);
             if result.is_some() {
-                self.replica.rewind_logical_clock(!is_first);
+                self.replica.flushes.rewind_logical_clock(!is_first);
                 let was_wrong = std::mem::take(&mut status.was_cut_off) && differ(offset, in_use);
                 clock.corrections.fetch_add(was_wrong.into(), SeqCst);
             }
@@ -168,7 +168,7 @@ impl Peers {
     ) -> Option<i64> {
         let others =
             ring.members.iter().filter(|member| !member.gone && member.incarnation != self.ring.incarnation());
-        let (clock, mut voters) = (&self.replica.wall, others.clone().count() + 1);
+        let (clock, mut voters) = (&self.replica.clock.wall, others.clone().count() + 1);
         let (sent, mut replies) = (clock.monotonic(), FuturesUnordered::new());
         let request = ReadClock { has_stepped, wants_confirmed: false };
         for peer in others.filter_map(|member| self.by_incarnation(member.incarnation)) {
@@ -186,7 +186,7 @@ impl Peers {
     }
 
     async fn confirmed_time_of_any_peer(&self) -> Option<RangeInclusive<i64>> {
-        let (sent, mut replies) = (self.replica.wall.monotonic(), FuturesUnordered::new());
+        let (sent, mut replies) = (self.replica.clock.wall.monotonic(), FuturesUnordered::new());
         let request = ReadClock { has_stepped: false, wants_confirmed: true };
         for peer in self.all().into_iter().filter(|peer| peer.is_up() && peer.hello().supports_ranking) {
             replies.push(async move { read_clock(&peer, request, POLL_TIMEOUT).await });
@@ -201,7 +201,7 @@ impl Peers {
     /// Returns the offsets that a peer's clock may have. The peer has read it at some time since `sent`, and dropped the microseconds.
     fn offsets_of(&self, wall_ms: u64, sent: i64) -> RangeInclusive<i64> {
         let wall = i64::try_from(wall_ms).unwrap_or(i64::MAX).saturating_mul(1000);
-        wall - self.replica.wall.monotonic()..=wall.saturating_add(999) - sent
+        wall - self.replica.clock.wall.monotonic()..=wall.saturating_add(999) - sent
     }
 }
 

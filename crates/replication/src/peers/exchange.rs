@@ -130,7 +130,7 @@ impl PeerService {
         let mut standing = self.peers.own_standing.subscribe();
         standing.mark_changed();
         let complete = |frame| Frame {
-            flushed: replica.flush_times_if_changed(&mut sent_flush_version),
+            flushed: replica.flushes.times_if_changed(&mut sent_flush_version),
             standing: standing.has_changed().unwrap_or(false).then(|| standing.borrow_and_update().clone()),
             is_saturated: self.peers.is_saturated.load(Relaxed),
             delay_ms: self.peers.delay_ms.load(Relaxed),

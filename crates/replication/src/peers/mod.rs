@@ -270,7 +270,7 @@ impl Peers {
         }
         // `begin_flush` hides the values and queues the timestamps for commit. Await the commit in the background, so that the peer's
         // replies are not delayed. This is safe because any write that those replies cause is queued behind the timestamps.
-        let commit = self.replica.begin_flush(flush_times).await;
+        let commit = self.replica.flushes.begin_flush(flush_times).await;
         tokio::spawn(async move {
             if let Err(error) = commit.await {
                 tracing::warn!(%error, "cannot store the flush timestamps of databases");

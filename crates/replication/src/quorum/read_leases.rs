@@ -75,7 +75,7 @@ impl QuorumClient {
         tokio::spawn(async move {
             let replica = &quorum.replica;
             // Take the mark before the checksums, so that any commit that fails later invalidates the lease.
-            let mark = replica.wait_for_rollbacks().await;
+            let mark = replica.committer().wait_for_rollbacks().await;
             let Some(installed) = quorum.ring.load() else { return };
             let (now, leases, grantor_id) = (Instant::now(), &replica.read_leases, grantor.node_id());
             let holder_state = HolderState { epoch: installed.view.epoch(), mark };
@@ -140,10 +140,10 @@ impl QuorumClient {
     /// differs on this node. If the request is refused, the reply has no lease ID.
     pub async fn grant_lease(&self, request: &GrantLease) -> ReadLease {
         let replica = &self.replica;
-        let mark = replica.wait_for_rollbacks().await;
+        let mark = replica.committer().wait_for_rollbacks().await;
         let granted = self.try_grant_lease(request);
         // A failed commit may have rolled back data that the comparison found equal.
-        granted.filter(|_| !replica.has_failed_since(mark)).unwrap_or_default()
+        granted.filter(|_| !replica.committer().has_failed_since(mark)).unwrap_or_default()
     }
 
     fn try_grant_lease(&self, request: &GrantLease) -> Option<ReadLease> {

@@ -226,7 +226,7 @@ impl Replication {
     /// Returns the time of the last flush of the key's database, as of the moment at which the write had its quorum. The caller may ask
     /// much later, and a flush in between has simply followed the write.
     pub(crate) fn flush_time(&self) -> Hlc {
-        self.state.lock().flush_time.unwrap_or_else(|| self.quorum.replica.flush_time_of(&self.key))
+        self.state.lock().flush_time.unwrap_or_else(|| self.quorum.replica.flushes.time_of(&self.key))
     }
 
     /// Whether a replica has reported that the key is claimed by transactions.
@@ -311,7 +311,7 @@ impl Replication {
         self.request_skipped_hints(&mut state);
         let is_done = state.tally.progress() == Progress::Done;
         if is_done && state.flush_time.is_none() && state.tally.may_rely_on_hints(&[]) {
-            state.flush_time = Some(self.quorum.replica.flush_time_of(&self.key));
+            state.flush_time = Some(self.quorum.replica.flushes.time_of(&self.key));
         }
         let decided = is_done || state.outstanding == 0;
         if let Some(waker) = state.waker.take_if(|_| decided) {
@@ -450,7 +450,7 @@ impl Replication {
         let (replication, replica) = (self.clone(), self.quorum.replica.clone());
         let (token, key, object) = (self.token, self.key.clone(), self.object.clone());
         self.spawn(state, async move {
-            match replica.store(token, &key, object, placement_epoch).await {
+            match replica.data.store(token, &key, object, placement_epoch).await {
                 Ok(()) => replication.local_stored_event(member),
                 Err(ReplicaError::RingChanged) => {
                     Event::RingChanged { member, epoch: replication.quorum.ring.epoch() }

@@ -64,7 +64,7 @@ struct Single {
 impl Timestamps {
     /// Creates the state for a client's write. `shared` is set if the write is one of several in a command that share a timestamp.
     pub(crate) fn new(replica: &Replica, payload: &Payload, shared: Option<SharedTimestamp>) -> Self {
-        if !replica.uses_single_timestamp() {
+        if !replica.timestamper.uses_single_timestamp() {
             // The default mode is `Within` an unbounded span, so this selects `State::Spans`.
             return Self::received(TimestampMode::default());
         }
@@ -101,7 +101,7 @@ impl Timestamps {
             State::Single(single) => {
                 if single.mode.timestamp().is_none() {
                     let no_lower_bound = Hlc::default();
-                    single.mode = TimestampMode::Proposed(replica.write_timestamp(no_lower_bound));
+                    single.mode = TimestampMode::Proposed(replica.clock.write_timestamp(no_lower_bound));
                 }
                 let mode = single.effective_mode();
                 // If the previous attempt is still in flight, its outcome stays unknown.
@@ -138,7 +138,7 @@ impl Timestamps {
     /// wrongly superseded by an older write: one that was already acknowledged when this write started.
     pub(crate) fn check_skew(&self, replica: &Replica, peer_clock: Hlc) -> Result<(), RequestError> {
         if matches!(&*self.0.lock(), State::Single(single) if single.may_be_too_early(peer_clock)) {
-            replica.observe(peer_clock);
+            replica.clock.observe(peer_clock);
             return Err(outcome_unknown());
         }
         Ok(())
@@ -154,7 +154,7 @@ impl Timestamps {
         }
         match &mut *self.0.lock() {
             State::Single(single) => {
-                let timestamp = replica.write_timestamp_near(latest);
+                let timestamp = replica.clock.write_timestamp_near(latest);
                 // Replicas also reject a proposal that is older than `PROPOSAL_AGE_MAX_MS`. The cause, a delay or a slow clock,
                 // may affect the next proposals too, so the timestamp becomes final sooner.
                 let was_too_old =

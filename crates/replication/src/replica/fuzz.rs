@@ -5,8 +5,9 @@
 //! `mutate(rng, good, other)` corrupts `good` at random, and may append a part of `other`.
 
 use super::hints::{Hints, split_hint_key, target_and_token};
-use super::{ReplicaError, counters_codec, split_storage_key, storage_key};
-use crate::replica::{Counters, Leaves, Objects, Overlay};
+use super::summary::counters_codec;
+use super::{ReplicaError, split_storage_key, storage_key};
+use crate::replica::{Counters, Leaves, Overlay, Table};
 use crate::storage::{Committer, Engine, Keyspace, MemoryEngine, Mutation, Reader};
 use annulus_fuzz::{FuzzRng, fuzz, mutate, with_memory_limit};
 use annulus_store::config::Limits;
@@ -112,7 +113,7 @@ async fn use_hints_among_corrupt_entries(rng: &mut FuzzRng) {
         })
     };
     let hints =
-        Hints::open(Objects::new(Reader::new(engine, cache_bytes).unwrap(), committer, overlay), &limits).unwrap();
+        Hints::open(Table::new(Reader::new(engine, cache_bytes).unwrap(), committer, overlay), &limits).unwrap();
     // Read each target's hints from the start (no cursor). One page of results is large enough for all of them.
     let hints_max = 100;
     let page = |target| (target, futures::executor::block_on(hints.page(target, None, hints_max)).unwrap());

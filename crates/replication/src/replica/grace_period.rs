@@ -7,7 +7,8 @@
 //! As in sleepable read-copy-update (SRCU), there are two alternating counters: new operations use one while the other drains.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::SeqCst};
+use std::sync::atomic::Ordering::SeqCst;
+use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::time::Duration;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);

@@ -7,7 +7,9 @@
 //! A hint is *optional* if its write reaches a quorum without it. Anti-entropy repairs the target without such a hint, only later.
 //! Optional hints may use half of the limit, which leaves the other half for the writes that depend on hints after a second failure.
 
-use super::{Objects, Prefetch, ReplicaError, split_storage_key, storage_key, token_and_key};
+use crate::replica::error::ReplicaError;
+use crate::replica::storage_key::{split_storage_key, storage_key, token_and_key};
+use crate::replica::table::{Prefetch, Table};
 use crate::storage::{Engine, EngineError, Keyspace, ScanRange, Submitted};
 use annulus_store::config::Limits;
 use bytes::Bytes;
@@ -30,7 +32,7 @@ const TARGET_BYTES: usize = 16;
 /// The hints that this node stores.
 pub struct Hints {
     /// The engine's keyspace for hints, with an in-memory overlay of the writes that are not committed yet.
-    objects: Objects,
+    table: Table,
     counters: Arc<HintCounters>,
     /// The configured limit.
     bytes_max: u64,
@@ -76,18 +78,18 @@ impl Hints {
     ///
     /// # Errors
     /// Fails if the engine cannot be read.
-    pub fn open(objects: Objects, limits: &Limits) -> Result<Self, EngineError> {
+    pub fn open(table: Table, limits: &Limits) -> Result<Self, EngineError> {
         let counters = Arc::new(HintCounters::new());
-        objects.overlay.on_rollback({
-            let (counters, engine) = (counters.clone(), objects.reader.engine().clone());
+        table.overlay.on_rollback({
+            let (counters, engine) = (counters.clone(), table.reader.engine().clone());
             Box::new(move |key, rolled_back| counters.recount_key(engine.as_ref(), key, rolled_back))
         });
-        objects.reader.engine().visit(Keyspace::Hints, &ScanRange::everything(), &mut |key, value| {
+        table.reader.engine().visit(Keyspace::Hints, &ScanRange::everything(), &mut |key, value| {
             counters.adjust(key, 1, signed(key.len() + value.len()));
             ControlFlow::Continue(())
         })?;
         let (bytes_max, volume_bytes) = (limits.hint_bytes_max, AtomicU64::new(u64::MAX));
-        Ok(Self { objects, counters, bytes_max, volume_bytes, oldest_ms: AtomicU64::new(0) })
+        Ok(Self { table, counters, bytes_max, volume_bytes, oldest_ms: AtomicU64::new(0) })
     }
 
     /// Sets the size of the volume, which limits the hints.
@@ -142,10 +144,10 @@ impl Hints {
             return Err(ReplicaError::HintsFull { bytes, bytes_max });
         }
         self.prefetch(target, token, key).await;
-        let reservation = self.objects.committer.reserve(TARGET_BYTES + key.len() + incoming.len()).await?;
+        let reservation = self.table.committer.reserve(TARGET_BYTES + key.len() + incoming.len()).await?;
         let hint_key = hint_key(target, token, key);
         // The closure returns a pair: the new value (`None` keeps the current value), and a result for the caller, unused here.
-        let ((), submitted) = self.objects.update(&hint_key, reservation, |current| {
+        let ((), submitted) = self.table.update(&hint_key, reservation, |current| {
             let Some(current) = current else {
                 self.counters.adjust(&hint_key, 1, signed(hint_key.len() + incoming.len()));
                 return Ok((Some(incoming), ()));
@@ -164,7 +166,7 @@ impl Hints {
 
     /// Prefetches the hint for a member, so that reading it does not wait for the disk.
     fn prefetch(&self, target: Uuid, token: Token, key: &[u8]) -> Prefetch {
-        self.objects.prefetch(std::iter::once_with(|| hint_key(target, token, key)))
+        self.table.prefetch(std::iter::once_with(|| hint_key(target, token, key)))
     }
 
     /// Returns the encoded object of a key's hint for a member.
@@ -172,7 +174,7 @@ impl Hints {
     /// # Errors
     /// Fails if the engine cannot be read.
     pub fn read(&self, target: Uuid, token: Token, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        Ok(self.objects.read(&hint_key(target, token, key))?.map(|hashed| hashed.value))
+        Ok(self.table.read(&hint_key(target, token, key))?.map(|hashed| hashed.value))
     }
 
     /// Returns the merged hints of a key for all members, or empty bytes if there is none. The member for which this node stores a
@@ -199,8 +201,8 @@ impl Hints {
     pub async fn remove_delivered(&self, hints: &[StoredHint]) -> Result<(), ReplicaError> {
         let mut removals = Vec::with_capacity(hints.len());
         for hint in hints {
-            let reservation = self.objects.committer.reserve_maintenance().await;
-            let removed = self.objects.remove_if(&hint.hint_key, reservation, |newest| {
+            let reservation = self.table.committer.reserve_maintenance().await;
+            let removed = self.table.remove_if(&hint.hint_key, reservation, |newest| {
                 let is_unchanged = *newest == hint.object;
                 if is_unchanged {
                     self.counters.adjust(&hint.hint_key, -1, -signed(hint.hint_key.len() + hint.object.len()));
@@ -232,7 +234,7 @@ impl Hints {
         items_max: usize,
     ) -> Result<HintPage, EngineError> {
         let range = ScanRange { after, ..ScanRange::prefix(target.as_bytes()) };
-        let page = self.objects.reader.scan(Keyspace::Hints, range, items_max, PAGE_BYTES_MAX).await?;
+        let page = self.table.reader.scan(Keyspace::Hints, range, items_max, PAGE_BYTES_MAX).await?;
         let next = page.items.last().filter(|_| page.more).map(|(key, _)| key.clone());
         let hints = page.items.into_iter().filter_map(|(key, object)| split_hint_key(key, object)).collect();
         Ok(HintPage { hints, next })

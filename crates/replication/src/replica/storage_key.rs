@@ -1,7 +1,7 @@
 //! The encoding of keys in the storage engine. A storage key starts with the key's *token*: its 64-bit position on the ring.
 
 use bytes::Bytes;
-use dynamo::token::Token;
+use dynamo::token::{Token, slot_tokens};
 use smallvec::SmallVec;
 
 /// Length of the token at the start of a storage key.
@@ -40,4 +40,10 @@ pub fn split_storage_key(bytes: &Bytes) -> Option<(Token, Bytes)> {
 pub(crate) fn token_and_key(bytes: &[u8]) -> Option<(Token, &[u8])> {
     let (token, key) = bytes.split_first_chunk::<TOKEN_BYTES>()?;
     Some((Token(u64::from_be_bytes(*token)), key))
+}
+
+/// Returns a token in the slot, for looking up the slot's preference lists.
+#[must_use]
+pub fn slot_token(slot: u16) -> Token {
+    Token(slot_tokens(slot).0)
 }

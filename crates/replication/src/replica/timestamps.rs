@@ -7,49 +7,61 @@
 //! A transaction's result is *backdated*: its timestamp is just after that of the value it read, not the time of its execution. A
 //! concurrent plain write that the transaction did not see is then ordered after the result, instead of being overwritten by it.
 
-use super::{Replica, ReplicaError};
 use crate::fault_injection;
+use crate::replica::error::ReplicaError;
+use crate::replica::flush::Flushes;
+use crate::replica::time::{NodeClock, SKEW_TOLERANCE_MS, millis};
+use crate::ring_state::RingState;
+use annulus_store::ObjectBounds;
+use annulus_store::config::Limits;
 use annulus_store::database::Database;
 use dynamo::hlc::{Clock, Hlc};
-use dynamo::object::Object;
+use dynamo::object::{Actor, Change, Object, Outcome, WriteContext};
 use dynamo::ring::DATA_LEVEL_SINGLE_TIMESTAMP;
 use dynamo::timestamping::{StoredTimestamps, TimestampMode, Verdict};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Maximum age of a proposed timestamp by this node's clock, in milliseconds. An older proposal is rejected: the sender's
 /// clock may be slow, and the timestamp may then be earlier than that of a write that this replica has missed.
 pub const PROPOSAL_AGE_MAX_MS: u64 = 250;
 
-impl Replica {
+/// The wall time to pass to a [stopped clock](NodeClock::stopped), which keeps it from advancing with real time.
+const STOPPED_WALL_MS: u64 = 0;
+/// Added to the request timeout to give a plain write's *lifetime*. A write whose timestamp is older than that is rejected.
+const WRITE_LIFETIME_MARGIN: Duration = Duration::from_secs(1);
+
+/// Decides the timestamps of writes.
+pub struct Timestamper {
+    write_lifetime_ms: u64,
+    /// The size limits of an object.
+    bounds: ObjectBounds,
+    ring: Arc<RingState>,
+    clock: Arc<NodeClock>,
+    flushes: Arc<Flushes>,
+}
+
+impl Timestamper {
+    pub(super) fn new(
+        limits: &Limits,
+        ring: Arc<RingState>,
+        clock: Arc<NodeClock>,
+        flushes: Arc<Flushes>,
+    ) -> Self {
+        let write_lifetime_ms = millis(limits.request_timeout + WRITE_LIFETIME_MARGIN);
+        Self { write_lifetime_ms, bounds: ObjectBounds::of(limits), ring, clock, flushes }
+    }
+
     /// Returns whether a plain write keeps one timestamp across retries. If so, transactions are also backdated.
     #[must_use]
     pub(crate) fn uses_single_timestamp(&self) -> bool {
-        self.data_level() >= DATA_LEVEL_SINGLE_TIMESTAMP
+        self.ring.data_level() >= DATA_LEVEL_SINGLE_TIMESTAMP
     }
 
     /// Returns how long after its timestamp a plain write may still be acknowledged.
     #[must_use]
     pub fn write_lifetime(&self) -> Duration {
         Duration::from_millis(self.write_lifetime_ms)
-    }
-
-    /// Returns a timestamp for a plain write that is later than both `after` and this node's clock.
-    #[must_use]
-    pub(crate) fn write_timestamp(&self, after: Hlc) -> Hlc {
-        let wall_time = self.wall.now();
-        self.clock.lock().next_for_write(wall_time, after, self.member_number())
-    }
-
-    /// Returns a new timestamp for a plain write whose previous timestamp a replica has rejected. `latest` is the timestamp in the
-    /// rejection. The result comes from this node's clock, unless that clock is too far ahead: then the result is just after `latest`.
-    #[must_use]
-    pub(crate) fn write_timestamp_near(&self, latest: Hlc) -> Hlc {
-        let from_own_clock = self.write_timestamp(latest);
-        if from_own_clock <= latest.plus_ms(Clock::DRIFT_MAX_MS / 2) {
-            from_own_clock
-        } else {
-            latest.next_for_member(self.member_number())
-        }
     }
 
     /// Returns the earliest timestamp to which a transaction's result may be backdated, or `None` if the result is not backdated.
@@ -62,7 +74,7 @@ impl Replica {
         let is_backdated = self.uses_single_timestamp()
             && Database::of_key(key).is_client_database()
             && !fault_injection::is_enabled("transactions-not-backdated");
-        is_backdated.then(|| started.minus_ms(self.write_lifetime_ms).max(self.flushed.time_of(key).next()))
+        is_backdated.then(|| started.minus_ms(self.write_lifetime_ms).max(self.flushes.time_of(key).next()))
     }
 
     /// Estimates when an object was last written. The timestamp of a transaction's result is usually backdated as far as possible.
@@ -89,32 +101,86 @@ impl Replica {
         }
         // In the default mode, the sender leaves the choice of the timestamp to this replica.
         if mode == TimestampMode::default() {
-            return Ok(Some(self.write_timestamp(stored.newest)));
+            return Ok(Some(self.clock.write_timestamp(stored.newest)));
         }
-        let (wall_ms, now) = (self.now_ms(), self.now());
+        let (wall_ms, now) = (self.clock.now_ms(), self.clock.now());
         if matches!(mode, TimestampMode::Proposed(timestamp) if timestamp.plus_ms(PROPOSAL_AGE_MAX_MS) < now) {
             return Err(ReplicaError::TimestampRejected(now.max(stored.newest)));
         }
-        self.decide(mode, &mut self.clock.lock(), wall_ms, stored)
+        self.decide(mode, &mut self.clock.logical(), wall_ms, stored)
     }
 
-    /// Returns the timestamp for a change in a transaction. `clock` is a [copy of the clock](Replica::stopped_clock) that does not
+    /// Returns the write context for a transaction's actor. Its timestamp comes from a [stopped clock](NodeClock::stopped),
+    /// and is later than `newest`, the newest timestamp among the transaction's keys.
+    #[must_use]
+    pub(crate) fn transaction_write_context(
+        &self,
+        actor: Actor,
+        clock: &mut Clock,
+        newest: Option<Hlc>,
+    ) -> WriteContext {
+        let timestamp = clock.next_after(STOPPED_WALL_MS, newest.unwrap_or_default());
+        WriteContext { actor, timestamp, now_ms: self.clock.now_ms(), level: self.ring.data_level() }
+    }
+
+    /// Computes the result of a change in a transaction, using a [stopped clock](NodeClock::stopped), without storing it.
+    /// Rejects the change if the object would become too large.
+    ///
+    /// If `earliest` is set, the result is *backdated*: it gets the lowest timestamp that is later than the input object's and is at
+    /// least `earliest`. A concurrent plain write that the transaction did not see then wins over the result.
+    ///
+    /// # Errors
+    /// [`ReplicaError::TimestampRejected`].
+    pub(crate) fn change_in_transaction(
+        &self,
+        (key, before): (&[u8], &Object),
+        change: &Change,
+        actor: Actor,
+        clock: &mut Clock,
+        mode: TimestampMode,
+        earliest: Option<Hlc>,
+    ) -> Result<(Option<Object>, Outcome), ReplicaError> {
+        let now_ms = self.clock.now_ms();
+        let Some(assigned) = self.timestamp_for_change(key, before, clock, mode)? else {
+            // The change is a plain write that a later value supersedes. Report success, and store nothing.
+            let existed = before.visible(now_ms).is_some();
+            return Ok((None, Outcome::Replaced { done: true, existed, before: None }));
+        };
+        // When a transaction's actor first writes a key, its counter starts at the write's timestamp. The actor then cannot repeat a dot
+        // that it used before the key was deleted and garbage-collected. That works only if the actor's timestamps never decrease. A
+        // plain write that runs as a transaction may bring an old timestamp, so take a new one from the clock.
+        let timestamp =
+            if mode.timestamp().is_some() { clock.next_after(STOPPED_WALL_MS, assigned) } else { assigned };
+        let (object, outcome) =
+            before.change(change, WriteContext { actor, timestamp, now_ms, level: self.ring.data_level() });
+        // Backdate such a plain write to its own timestamp.
+        let earliest = mode.timestamp().map(|_| assigned).or(earliest);
+        let object = object.map(|object| match earliest {
+            Some(earliest) => object.backdated(actor, before, earliest),
+            None => object,
+        });
+        Ok(match object.as_ref().map_or(Ok(()), |object| self.bounds.check(object)) {
+            Ok(()) => (object, outcome),
+            Err(refusal) => (None, Outcome::Refused(refusal)),
+        })
+    }
+
+    /// Returns the timestamp for a change in a transaction. `clock` is a [copy of the clock](NodeClock::stopped) that does not
     /// follow the wall time. Returns `None` if the change is a plain write that runs as a transaction, and is superseded.
-    pub(super) fn timestamp_for_change(
+    fn timestamp_for_change(
         &self,
         key: &[u8],
         before: &Object,
         clock: &mut Clock,
         mode: TimestampMode,
     ) -> Result<Option<Hlc>, ReplicaError> {
-        let stopped_wall_ms = 0;
-        self.decide(mode, clock, stopped_wall_ms, self.stored_timestamps(key, before))
+        self.decide(mode, clock, STOPPED_WALL_MS, self.stored_timestamps(key, before))
     }
 
     /// Returns when the whole key was last overwritten or deleted (`replaced`), and when any part of it was last written (`newest`). The
     /// two differ only for the counters, sets and hashes of data level 1. A flush of the key's database counts as both.
     fn stored_timestamps(&self, key: &[u8], object: &Object) -> StoredTimestamps {
-        let flushed = self.flushed.time_of(key);
+        let flushed = self.flushes.time_of(key);
         let newest = object.max_timestamp().unwrap_or_default();
         StoredTimestamps { replaced: object.replaced_at().max(flushed), newest: newest.max(flushed) }
     }
@@ -131,7 +197,7 @@ impl Replica {
             Verdict::Superseded => {
                 // Only a concurrent write supersedes this one. A value that is ahead of the clock may be much older, because clocks
                 // were set back since. The clock of a transaction has stopped at its start.
-                let tolerance_ms = if wall_ms == 0 { self.write_lifetime_ms } else { super::SKEW_TOLERANCE_MS };
+                let tolerance_ms = if wall_ms == 0 { self.write_lifetime_ms } else { SKEW_TOLERANCE_MS };
                 let latest = clock.now(wall_ms).max(mode.timestamp().unwrap_or_default()).plus_ms(tolerance_ms);
                 if stored.replaced > latest {
                     Err(ReplicaError::TimestampRejected(stored.newest))
@@ -141,10 +207,5 @@ impl Replica {
             }
             Verdict::Refuse(latest) => Err(ReplicaError::TimestampRejected(latest)),
         }
-    }
-
-    /// Returns this node's index in the ring, which breaks ties between timestamps, or `u64::MAX` if the node is not a member.
-    fn member_number(&self) -> u64 {
-        self.ring.with_current(|installed| installed.me).flatten().map_or(u64::MAX, |me| me.0.into())
     }
 }

@@ -24,7 +24,7 @@ pub use annulus_engine::{
     LiveDataReport, MemoryEngine, MemoryKeyspaces, Mutation, Page, RangeSnapshot, ScanRange, ScanStats, now_ms,
 };
 pub(crate) use committer::Submission;
-pub use committer::{CommitListener, Committer, Reservation, Submitted};
+pub use committer::{CommitListener, Committer, Reservation, RollbackMark, Submitted};
 pub use directory::{DataDirectory, DirectoryError};
 pub use disk_guard::Purpose;
 pub use error::StorageError;

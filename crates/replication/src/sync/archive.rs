@@ -44,7 +44,7 @@ impl Snapshots {
             is_rolled_back: !log.confirm(request.seen.unwrap_or_default()),
             hint_targets: self.replica.hints.targets().into_iter().map(uuid_bytes).collect(),
             writers: writers.into_iter().map(uuid_bytes).collect(),
-            bytes: self.replica.counters().sum(installed.view.count(), |_| true).bytes,
+            bytes: self.replica.summary.counters.sum(installed.view.count(), |_| true).bytes,
         })
     }
 

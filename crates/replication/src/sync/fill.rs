@@ -282,7 +282,7 @@ impl PartitionCopier {
             return state.stalled.extend(group.moves.into_iter().map(|failed| (failed, now)));
         }
         if let Some((since, bytes)) = &mut state.busy_period {
-            let (counters, count) = (self.puller.replica.counters(), group.installed.view.count());
+            let (counters, count) = (&self.puller.replica.summary.counters, group.installed.view.count());
             *bytes += group
                 .moves
                 .iter()

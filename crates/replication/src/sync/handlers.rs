@@ -81,7 +81,7 @@ pub async fn serve_pull(puller: &Puller, request: PullRequest) -> Result<PullRep
         check_placement_epoch(&installed, *first_token, *last_token, *placement_epoch)?;
     }
     let sender = uuid_from("sender", &request.sender)?;
-    let is_leftover = |range: &ItemRange| replica.is_leftover(Token(range.first_token));
+    let is_leftover = |range: &ItemRange| replica.ring.is_leftover(Token(range.first_token));
     let taker = request.ranges.first().is_some_and(is_leftover).then_some(sender);
     let record_taken =
         |bytes| taker.into_iter().for_each(|taker| takers.record(taker, limits.sending.time_for(bytes)));

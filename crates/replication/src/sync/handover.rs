@@ -221,7 +221,7 @@ impl Handover {
     async fn release(&self, installed: &InstalledRing) {
         let Puller { replica, ring, .. } = &*self.puller;
         // Hints that were accepted under an earlier ring may not have reached the disk yet.
-        replica.grace_period().wait_for_in_flight().await;
+        replica.grace_period.wait_for_in_flight().await;
         let (hint_count, _) = replica.hints.usage();
         if hint_count == 0
             && !replica.committer().key_log().is_draining()
@@ -244,7 +244,7 @@ impl Handover {
                     break;
                 };
                 // Read the checksums before the replicas pull. `remove_leftovers` then skips every leaf that has changed since.
-                let checksums: Vec<u64> = replica.leaves().checksums(span.leaves.clone()).collect();
+                let checksums: Vec<u64> = replica.summary.leaves.checksums(span.leaves.clone()).collect();
                 let bug = if terms.is_leaving {
                     "leaving-node-skips-handover"
                 } else {
@@ -343,7 +343,7 @@ fn is_this_node_leaving(installed: &InstalledRing) -> bool {
 
 /// Returns the size of each partition that has local data, although none of its preference lists includes this node.
 fn unlisted_partitions(installed: &InstalledRing, replica: &Replica) -> BTreeMap<u32, u64> {
-    let counters = replica.counters();
+    let counters = &replica.summary.counters;
     let is_listed = |partition: u32| {
         let placement = installed.view.placement(partition);
         let includes =

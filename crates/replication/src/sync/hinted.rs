@@ -266,9 +266,9 @@ impl HintedHandoff {
     ) -> Result<(), ReplicaError> {
         let (replica, object) = (&self.puller.replica, hint.object.clone());
         if !is_refused {
-            return replica.store(hint.token, &hint.key, object, placement_epoch).await;
+            return replica.data.store(hint.token, &hint.key, object, placement_epoch).await;
         }
-        match replica.merge_refused_hint(hint.token, &hint.key, object, placement_epoch).await? {
+        match replica.data.merge_refused_hint(hint.token, &hint.key, object, placement_epoch).await? {
             Some(durable) => Ok(durable.await?),
             None => Ok(()),
         }

@@ -65,7 +65,7 @@ pub(crate) async fn fetch_page(
 /// reading the first page of the range locally. Pages are read directly from the engine, which may not yet have the writes of a
 /// transaction that this node has acknowledged.
 pub(crate) async fn wait_until_stored(replica: &Replica, first: Token, last: Token) -> Result<(), ReplicaError> {
-    replica.wait_until_stored(first.slot()..=last.slot(), Instant::now() + DECIDE_TIMEOUT).await
+    replica.acceptor.wait_until_stored(first.slot()..=last.slot(), Instant::now() + DECIDE_TIMEOUT).await
 }
 
 /// Serves one page of a token range. Together, the pages of the range include every write that this node had acknowledged when the

@@ -211,7 +211,7 @@ impl Puller {
     ) -> Result<(), PullError> {
         // A commit that fails during the pull may roll back data that compared as equal. To detect that, count the failed commits
         // both here and at the end.
-        let mark = self.replica.wait_for_rollbacks().await;
+        let mark = self.replica.committer().wait_for_rollbacks().await;
         let mut session = Session::new(self, view, peer, purpose).await?;
         let differing = session.differing_leaves(spans).await?;
         for (index, leaves) in differing.chunks(LEAVES_PER_COMPARISON).map(<[Span]>::to_vec).enumerate() {
@@ -230,7 +230,7 @@ impl Puller {
         }
         // Data that compared as equal may come from a client write or a hint that is not durable yet. Wait until it is.
         self.replica.committer().barrier().await?;
-        if self.replica.has_failed_since(mark) { Err(PullError::CommitFailed) } else { Ok(()) }
+        if self.replica.committer().has_failed_since(mark) { Err(PullError::CommitFailed) } else { Ok(()) }
     }
 }
 
@@ -401,13 +401,14 @@ impl<'a> Session<'a> {
         let bytes = items.iter().map(|(key, object)| (key.len() + object.len()) as u64).sum();
         let mut pulled = Pulled { bytes, items: items.len() as u64, new_items: 0 };
         let (replica, mut commits) = (&self.puller.replica, Vec::new());
-        replica.prefetch(items.iter().map(|(key, _)| key)).await;
+        replica.data.prefetch(items.iter().map(|(key, _)| key)).await;
         for (index, (key, object)) in items.into_iter().enumerate() {
             if index % ITEMS_PER_YIELD == ITEMS_PER_YIELD - 1 {
                 tokio::task::yield_now().await;
             }
             let token = self.view.token(&key);
             let merged = match replica
+                .data
                 .merge_from(Origin::Pull(self.purpose), token, &key, object, self.view.placement_epoch(token))
                 .await
             {

@@ -85,7 +85,7 @@ impl Snapshot {
         (first, last): (u16, u16),
         deadline: Instant,
     ) -> Result<Self, Status> {
-        replica.wait_until_stored(first..=last, deadline).await?;
+        replica.acceptor.wait_until_stored(first..=last, deadline).await?;
         Self::of_engine(ring, replica, (first, last))
     }
 
@@ -95,7 +95,7 @@ impl Snapshot {
         let installed = ring.load().ok_or_else(|| Status::unavailable("this node has no ring"))?;
         Ok(Self {
             data,
-            flushed_until: replica.flush_times(),
+            flushed_until: replica.flushes.times(),
             installed,
             log_end: replica.committer().key_log().positions().end,
         })
@@ -200,7 +200,7 @@ impl Snapshots {
             supports_hold: true,
             held_us: held.as_micros().try_into().unwrap_or(0),
             hint_targets: self.replica.hints.targets().into_iter().map(uuid_bytes).collect(),
-            now_ms: self.replica.now_ms(),
+            now_ms: self.replica.clock.now_ms(),
         })
     }
 
@@ -217,12 +217,12 @@ impl Snapshots {
     async fn pause(&self, id: u64) -> Result<(), Status> {
         let deadline = self.replica.pauses.start(id);
         // Wait for writes that are being admitted right now, because one of them may be an intent.
-        self.replica.wait_for_writers();
+        self.replica.acceptor.wait_for_writers();
         if fault_injection::is_enabled("snapshot-without-draining-intents") {
             return Ok(());
         }
         // An intent counts as stored only once its transaction is decided.
-        self.replica.wait_until_stored(0..=SLOTS - 1, deadline).await?;
+        self.replica.acceptor.wait_until_stored(0..=SLOTS - 1, deadline).await?;
         self.replica.pauses.set_snapshot_due(id, true);
         Ok(())
     }
@@ -232,7 +232,10 @@ impl Snapshots {
         let (id, is_for_archive, slots) = (request.id, request.step() == Step::TakeForArchive, (0, SLOTS - 1));
         let deadline = self.replica.pauses.expiry(id).ok_or_else(pause_expired_error)?;
         let (held_until, mut snapshot) = if request.holds_writes {
-            (Some(self.replica.hold_writes(id).await?), Snapshot::of_engine(&self.ring, &self.replica, slots)?)
+            (
+                Some(self.replica.acceptor.hold_writes(id).await?),
+                Snapshot::of_engine(&self.ring, &self.replica, slots)?,
+            )
         } else {
             (None, Snapshot::take(&self.ring, &self.replica, slots, deadline).await?)
         };
@@ -255,7 +258,7 @@ impl Snapshots {
     }
 
     async fn confirm(&self, id: u64) -> Result<(), Status> {
-        let captured = self.replica.end_hold(id).await;
+        let captured = self.replica.acceptor.end_hold(id).await;
         let mut snapshots = self.retained.lock();
         // `end` returns whether the pause was still in effect.
         let is_uninterrupted =

@@ -35,7 +35,7 @@ impl Span {
 
     /// Returns the checksum of the local data in the span, including data that is not durable yet. A span without data has checksum 0.
     pub(super) fn checksum(&self, replica: &Replica) -> u64 {
-        let sums = || replica.leaves().checksums(self.leaves.clone());
+        let sums = || replica.summary.leaves.checksums(self.leaves.clone());
         if sums().all(|sum| sum == 0) { 0 } else { merkle_root(sums()) }
     }
 

@@ -82,7 +82,7 @@ impl Transactions {
         batch: &mut Batch,
         locks: &mut Locks<'_>,
     ) -> Result<Vec<Reply>, BallotError> {
-        self.quorum.replica.wall.settled().await;
+        self.quorum.replica.clock.wall.settled().await;
         let lost_ballot = batch.proposed.as_ref().map(|proposed| proposed.ballot);
         // Once `begin` returns, a proposal from the lost ballot is either decided or can never be decided.
         let mut leader = Leader::begin(self, placement, leadership, lost_ballot).await?;
@@ -104,8 +104,8 @@ impl Transactions {
             }
         }
         // Wait for any `FLUSHDB` in progress on these keys, because it would force the batch to run again.
-        self.quorum.replica.announced_flushes().wait(batch.keys()).await;
-        let flush_version = self.quorum.replica.flush_version();
+        self.quorum.replica.flushes.announced.wait(batch.keys()).await;
+        let flush_version = self.quorum.replica.flushes.version();
         let run = match self.compute_writes(&mut leader, batch, locks).await {
             Err(blocked @ BallotError::Blocked(_)) => {
                 leader.keep_ballot();
@@ -137,7 +137,7 @@ impl Transactions {
         let condition = if has_intents { Some(run.write_commit_record(ballot)?) } else { None };
         let Run { copies, local_hashes, written, newest_timestamp, replies, receipts, .. } = run;
         // Advance the clock past these writes, so that any `FLUSHDB` that arrives from now on has a later timestamp.
-        newest_timestamp.into_iter().for_each(|newest| self.quorum.replica.observe(newest));
+        newest_timestamp.into_iter().for_each(|newest| self.quorum.replica.clock.observe(newest));
         // The writes may have been computed from keys that a flush has removed meanwhile. The batch then runs again.
         if copies.is_flushed_since(flush_version) {
             return Err(BallotError::Flushed);
@@ -235,7 +235,7 @@ impl Transactions {
         locks: &mut Locks<'_>,
         from: ReadFrom,
     ) -> Result<Run, BallotError> {
-        let (wall, mark) = (&self.quorum.replica.wall, self.quorum.replica.wall.mark());
+        let (wall, mark) = (&self.quorum.replica.clock.wall, self.quorum.replica.clock.wall.mark());
         let mut run = Run::new(self.quorum.replica.clone(), locks.home(), from);
         locks.read_bytes = 0;
         // Unlike `collect`, this does not first sort the keys in a vector.
@@ -289,7 +289,7 @@ impl Transactions {
         let (mut keys, home) = (SmallVec::<[Bytes; 2]>::from(&request.keys[..]), locks.home());
         loop {
             if fault_injection::is_enabled("timestamp-chosen-after-read") {
-                run.clock = self.quorum.replica.stopped_clock();
+                run.clock = self.quorum.replica.clock.stopped();
             }
             let outcome = match &request.transaction.body {
                 Body::Change(change) => {
@@ -337,7 +337,7 @@ impl Transactions {
             missing
                 .extract_if(missing.len().min(1).., |key| request.failed_slots.contains(&slot(key)))
                 .for_each(drop);
-            self.quorum.replica.prefetch(missing.iter().filter(|key| slot(key) == home)).await;
+            self.quorum.replica.data.prefetch(missing.iter().filter(|key| slot(key) == home)).await;
             if self.check_home_size(home, &[&keys[..], &missing[..]].concat()).is_err() {
                 missing.truncate(1);
             }
@@ -372,10 +372,11 @@ impl Transactions {
         latest_start: Instant,
     ) -> Result<Result<ProgramOutcome, RequestError>, BallotError> {
         let (replica, copies) = (&self.quorum.replica, &run.copies);
-        let queued_ms = replica.now_ms();
+        let queued_ms = replica.clock.now_ms();
         // Read the time after each wait, or else the wait would shorten the expiry times that the program sets.
         let mut current_snapshot = || {
-            let write_context = replica.transaction_write_context(actor, &mut run.clock, run.newest_timestamp);
+            let write_context =
+                replica.timestamper.transaction_write_context(actor, &mut run.clock, run.newest_timestamp);
             // A plain write may have replaced such a value before it expired, so read it again.
             if write_context.now_ms > queued_ms && copies.has_plain_expiry_between(queued_ms, write_context.now_ms)
             {
@@ -411,7 +412,7 @@ impl Transactions {
         let before = run.copies.get(key).unwrap_or_default();
         // The write may be backdated as far as `earliest`, so that it loses to a concurrent plain write that it has not seen.
         let earliest = run.copies.earliest_timestamp(key);
-        let changed = self.quorum.replica.change_in_transaction(
+        let changed = self.quorum.replica.timestamper.change_in_transaction(
             (key, &before),
             change,
             actor,

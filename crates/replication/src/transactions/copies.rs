@@ -52,7 +52,7 @@ pub(super) struct WorkingCopies {
 impl WorkingCopies {
     pub(super) fn new(replica: Arc<Replica>, home: u16) -> Self {
         Self {
-            started: replica.now(),
+            started: replica.clock.now(),
             replica,
             home,
             objects: Mutex::default(),
@@ -67,7 +67,7 @@ impl WorkingCopies {
 
     /// Returns the local copy of a key, both encoded and decoded.
     pub(super) fn read_local(&self, key: &Bytes) -> Result<(LocalCopy, Object), ReplicaError> {
-        let found = self.replica.local_copy(key)?;
+        let found = self.replica.data.local_copy(key)?;
         let object = decode_object(found.item.object.clone())?;
         Ok((found, object))
     }
@@ -75,7 +75,7 @@ impl WorkingCopies {
     /// Adds objects that were read, without the values that a `FLUSHDB` or `FLUSHALL` has removed.
     pub(super) fn add(&self, objects: impl IntoIterator<Item = (Bytes, Object)>) {
         let visible = objects.into_iter().map(|(key, object)| {
-            let object = self.replica.without_flushed(&key, object);
+            let object = self.replica.flushes.without_flushed(&key, object);
             (key, object)
         });
         self.objects.lock().extend(visible);
@@ -85,7 +85,7 @@ impl WorkingCopies {
     pub(super) fn is_flushed_since(&self, version: u64) -> bool {
         let (objects, other_databases) = (self.objects.lock(), self.other_databases.lock());
         let mut databases = objects.keys().map(|key| Database::of_key(key)).chain(other_databases.iter().copied());
-        databases.any(|database| self.replica.last_flush_version(database) > version)
+        databases.any(|database| self.replica.flushes.last_flush_version(database) > version)
     }
 
     /// Whether a key that plain writes can change during the batch expires in this period.
@@ -135,7 +135,7 @@ impl Objects for WorkingCopies {
         }
         let is_long_search = self.released_bytes.load(Ordering::Relaxed) > READ_SET_BYTES_MAX / 2;
         if !self.may_block.load(Ordering::Relaxed)
-            && (is_long_search || self.replica.needs_prefetch(self.replica.token_of(key), key))
+            && (is_long_search || self.replica.data.needs_prefetch(self.replica.ring.token_of(key), key))
         {
             self.has_skipped_pages.store(true, Ordering::Relaxed);
             return None;
@@ -157,19 +157,19 @@ impl Objects for WorkingCopies {
 
     fn is_flushed(&self, key: &Bytes, written: Hlc) -> bool {
         self.other_databases.lock().insert(Database::of_key(key));
-        self.replica.is_timestamp_flushed(key, written)
+        self.replica.flushes.is_timestamp_flushed(key, written)
             && !fault_injection::is_enabled("transferred-value-survives-flush")
     }
 
     fn without_flushed(&self, key: &Bytes, object: Object) -> Object {
-        self.replica.without_flushed(key, object)
+        self.replica.flushes.without_flushed(key, object)
     }
 
     fn earliest_timestamp(&self, key: &Bytes) -> Option<Hlc> {
         if fault_injection::is_enabled("timestamp-chosen-after-read") {
-            return self.replica.earliest_timestamp(key, self.replica.now());
+            return self.replica.timestamper.earliest_timestamp(key, self.replica.clock.now());
         }
-        self.replica.earliest_timestamp(key, self.started)
+        self.replica.timestamper.earliest_timestamp(key, self.started)
     }
 
     fn actor_of(&self, key: &Bytes) -> Option<Actor> {

@@ -46,7 +46,7 @@ impl Transactions {
         let slot = slot.ok_or_else(|| failure_reply(failure::Code::Invalid, "there is no such hash slot"))?;
         let message = Message::decode(paxos.message).map_err(invalid_request)?;
         // Advance the local hybrid logical clock to the sender's.
-        self.quorum.replica.observe(Hlc(paxos.now));
+        self.quorum.replica.clock.observe(Hlc(paxos.now));
         let answered = self.answer_as_replica(slot, message, placement_epoch).await;
         let (answer, durable) = answered.map_err(|error| self.quorum.error_reply(error))?;
         // The reply to an accepted proposal is the same `Stored` acknowledgement as for a plain write.
@@ -162,7 +162,7 @@ impl Transactions {
         };
         match self.transact_as_leader(installed, keys, transaction, message.may_relay).await {
             Ok(outcome) => {
-                let Hlc(now) = self.quorum.replica.now();
+                let Hlc(now) = self.quorum.replica.clock.now();
                 Ok(reply::Result::Coordinated(Coordinated { outcome, now, ..Coordinated::default() }))
             }
             Err(AttemptError::Request(error @ RequestError::Unavailable { .. })) => {

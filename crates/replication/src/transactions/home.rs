@@ -339,7 +339,7 @@ impl<'a> Locks<'a> {
     }
 
     fn build_request(&self, step: Step) -> Attempt {
-        Attempt { id: self.id, now: self.transactions.quorum.replica.now().0, step: Some(step) }
+        Attempt { id: self.id, now: self.transactions.quorum.replica.clock.now().0, step: Some(step) }
     }
 }
 

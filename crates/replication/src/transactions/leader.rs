@@ -16,7 +16,8 @@ use crate::fault_injection;
 use crate::peers::Peer;
 use crate::quorum::codec::decode_error;
 use crate::quorum::replicate::Replication;
-use crate::replica::{ReplicaError, RollbackMark};
+use crate::replica::ReplicaError;
+use crate::storage::RollbackMark;
 use annulus_proto::v1::request::Operation;
 use bytes::Bytes;
 use dynamo::object::{Actor, Object};
@@ -124,14 +125,15 @@ impl<'a> Leader<'a> {
     ) -> Result<(Self, Option<CommitCondition>), BallotError> {
         let replica = &transactions.quorum.replica;
         // Load the slot's Paxos state into the cache.
-        replica.prefetch_record(placement.slot).await;
-        let mark = replica.wait_for_rollbacks().await;
-        let (promised, ring_epoch) = (replica.promised(placement.slot)?, placement.installed.view.epoch());
+        replica.acceptor.prefetch_record(placement.slot).await;
+        let mark = replica.committer().wait_for_rollbacks().await;
+        let (promised, ring_epoch) =
+            (replica.acceptor.promised(placement.slot)?, placement.installed.view.epoch());
         let is_same_ring = std::mem::replace(&mut leadership.ring_epoch, ring_epoch) == ring_epoch;
         if let Some(proposer) = leadership.proposer.take()
             && (is_same_ring || *proposer.lists() == placement.lists())
             && leadership.mark == mark
-            && leadership.rewinds == replica.rewind_count()
+            && leadership.rewinds == replica.clock.rewind_count()
             // A higher promise means that another leader has taken over, so proposals in this ballot would fail.
             && promised <= proposer.ballot()
             && fence.is_none_or(|fence| proposer.has_fenced(fence))
@@ -141,9 +143,9 @@ impl<'a> Leader<'a> {
             return Ok((leader, None));
         }
         transactions.check_can_lead(placement)?;
-        (leadership.mark, leadership.rewinds) = (mark, replica.rewind_count());
+        (leadership.mark, leadership.rewinds) = (mark, replica.clock.rewind_count());
         let highest = leadership.past_rounds.highest_ballot.max(promised).max(fence.unwrap_or_default());
-        let ballot = BallotNumber::above(highest, replica.transaction_actor());
+        let ballot = BallotNumber::above(highest, replica.data.transaction_actor());
         leadership.past_rounds.highest_ballot = ballot;
         let must_fence = fence.is_some();
         let proposer = Box::new(Proposer::take_over(placement.lists(), ballot, must_fence));
@@ -163,7 +165,7 @@ impl<'a> Leader<'a> {
         match step {
             Step::TookOver => {}
             Step::Decided(batch, items) => {
-                replica.prefetch(items.iter().map(|item| &item.key)).await;
+                replica.data.prefetch(items.iter().map(|item| &item.key)).await;
                 leader.apply(batch, items).await?;
             }
             _ => return Err(unexpected_step()),
@@ -202,7 +204,7 @@ impl<'a> Leader<'a> {
 
     /// Whether this node has promised a higher ballot to another leader.
     pub(super) fn is_preempted(&self) -> Result<bool, BallotError> {
-        Ok(self.transactions.quorum.replica.promised(self.placement.slot)? > self.ballot())
+        Ok(self.transactions.quorum.replica.acceptor.promised(self.placement.slot)? > self.ballot())
     }
 
     /// Returns the actor of all writes in the ballot.
@@ -238,7 +240,7 @@ impl<'a> Leader<'a> {
             return Ok(Vec::new());
         }
         let (replica, installed) = (&self.transactions.quorum.replica, &self.placement.installed);
-        let local_copies = keys.iter().map(|key| replica.local_copy(key)).collect::<Result<Vec<_>, _>>()?;
+        let local_copies = keys.iter().map(|key| replica.data.local_copy(key)).collect::<Result<Vec<_>, _>>()?;
         self.proposer.read(local_copies);
         let Step::Read(objects) = self.run_proposer().await? else { return Err(unexpected_step()) };
         let differing = self.proposer.differing().iter().map(|&index| &objects[index]);
@@ -276,7 +278,7 @@ impl<'a> Leader<'a> {
         let mut shortening = Shortening { patched: None, presumed_current };
         match local_hashes.zip(self.placement.installed.me) {
             Some((keys, me)) => {
-                shortening.patched = self.transactions.quorum.replica.create_patches(&batch.items)?;
+                shortening.patched = self.transactions.quorum.replica.acceptor.create_patches(&batch.items)?;
                 self.proposer.propose_from_local(me, keys, batch)
             }
             None => self.proposer.propose(batch, required_acks),
@@ -300,7 +302,7 @@ impl<'a> Leader<'a> {
         let (replica, slot) = (&self.transactions.quorum.replica, self.placement.slot);
         // The transaction may commit from now on. Reads under a lease wait only for intents that this node has stored, so drop the
         // slot's read lease if this node has not stored the intent.
-        if replica.undecided_batch(slot)? != Some(intent)
+        if replica.acceptor.undecided_batch(slot)? != Some(intent)
             && !fault_injection::is_enabled("lease-kept-without-intent")
         {
             replica.read_leases.drop_slot(slot);
@@ -347,14 +349,21 @@ impl<'a> Leader<'a> {
     async fn previous_writes(&self, items: &[Item]) -> Result<Items, BallotError> {
         let (replica, keys) = (&self.transactions.quorum.replica, self.proposer.previous_keys());
         let needs_objects = self.proposer.needs_previous_objects();
-        replica.prefetch(items.iter().map(|item| &item.key).chain(keys.iter().filter(|_| needs_objects))).await;
+        replica
+            .data
+            .prefetch(items.iter().map(|item| &item.key).chain(keys.iter().filter(|_| needs_objects)))
+            .await;
         let mut writes = Items::with_capacity(keys.len());
         for key in keys {
-            let object = if needs_objects { replica.local_copy(key)?.item.object } else { Bytes::new() };
+            let object = if needs_objects { replica.data.local_copy(key)?.item.object } else { Bytes::new() };
             writes.push(Item { key: key.clone(), object });
         }
         // After a failed disk commit, the objects that were read may lack the previous batch.
-        if replica.has_failed_since(self.leadership.mark) { Err(BallotError::Preempted) } else { Ok(writes) }
+        if replica.committer().has_failed_since(self.leadership.mark) {
+            Err(BallotError::Preempted)
+        } else {
+            Ok(writes)
+        }
     }
 
     fn run_proposer(&mut self) -> impl Future<Output = Result<Step, BallotError>> {
@@ -380,7 +389,7 @@ impl<'a> Leader<'a> {
         let mut applied = pin!(async {
             // The slot may have moved to other nodes since the batch was proposed.
             if placement.installed.me.is_some_and(|me| self.proposer.replicas().contains(&me)) {
-                quorum.replica.apply(placement.slot, batch, items).await?;
+                quorum.replica.acceptor.apply(placement.slot, batch, items).await?;
             }
             Ok(())
         });
@@ -392,7 +401,7 @@ impl<'a> Leader<'a> {
             // Drop the slot's read lease, because a local read could then return an older value.
             quorum.replica.read_leases.drop_slot(placement.slot);
         }
-        let decided = placement.paxos_message(&Message::Decided(batch), quorum.replica.now());
+        let decided = placement.paxos_message(&Message::Decided(batch), quorum.replica.clock.now());
         for member in self.proposer.replicas().into_iter().filter(|&member| placement.installed.me != Some(member))
         {
             if let Some(peer) = quorum.peers.by_index(member) {

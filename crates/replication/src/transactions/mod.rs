@@ -197,7 +197,7 @@ impl Transactions {
         let time_limit = transaction.timeout_max(&self.quorum);
         let deadline = Instant::now() + time_limit;
         transaction.delivery.deadline = Some(deadline);
-        let (wall, mark) = (&self.quorum.replica.wall, self.quorum.replica.wall.mark());
+        let (wall, mark) = (&self.quorum.replica.clock.wall, self.quorum.replica.clock.wall.mark());
         let attempts = self.quorum.retry_on_new_ring(|| self.try_transaction(&keys, &transaction, NOT_REPEATABLE));
         let reply =
             timeout_at(deadline, attempts).await.map_err(|_| uncertain(RequestError::TimedOut(time_limit)))??;
@@ -276,7 +276,7 @@ impl Transactions {
     fn stored_bytes<'k>(&self, keys: impl Iterator<Item = &'k Bytes>) -> Result<usize, ReplicaError> {
         let mut bytes = 0;
         for key in keys {
-            bytes += read_set_bytes(&self.quorum.replica.local_copy(key)?.item.object);
+            bytes += read_set_bytes(&self.quorum.replica.data.local_copy(key)?.item.object);
             if bytes > READ_SET_BYTES_MAX {
                 break;
             }

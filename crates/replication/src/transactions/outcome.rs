@@ -57,8 +57,8 @@ impl Transactions {
             return Some(is_committed);
         }
         let (replica, key) = (&self.quorum.replica, commit_record(condition.home));
-        replica.prefetch([&key]).await;
-        let record = decode_object(replica.local_copy(&key).ok()?.item.object).ok()?;
+        replica.data.prefetch([&key]).await;
+        let record = decode_object(replica.data.local_copy(&key).ok()?.item.object).ok()?;
         let is_met = condition.is_met_by(&record);
         // A local copy may be stale, so it cannot prove an abort.
         (is_met || fault_injection::is_enabled("outcome-from-local-copy")).then_some(is_met)

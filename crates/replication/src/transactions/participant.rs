@@ -110,7 +110,7 @@ impl Transactions {
         let (Attempt { id, now, step }, (reply_tx, reply)) = (attempt, oneshot::channel());
         let Some(step) = step else { return reply };
         // Advance the hybrid logical clock past the home node's time.
-        self.quorum.replica.observe(Hlc(now));
+        self.quorum.replica.clock.observe(Hlc(now));
         let mut participants = self.participants.0.lock();
         // `fault_injection::is_enabled` is always false in production. It enables deliberate bugs that the simulation must detect.
         if let Step::Lock(lock) = &step
@@ -254,7 +254,7 @@ impl Participant<'_> {
             self.slots
                 .insert(slot, HeldSlot { guard, placement, has_ballot: false, unverified: None, prepared: None });
         }
-        reply.now = transactions.quorum.replica.now().0;
+        reply.now = transactions.quorum.replica.clock.now().0;
         let bytes_max = usize::try_from(slot_bytes_max).unwrap_or(usize::MAX);
         let from = if accepts_local_copies { ReadFrom::LocalCopies } else { ReadFrom::Quorum };
         let mut reads = Vec::new();
@@ -356,7 +356,7 @@ impl HeldSlot<'_> {
     ) -> Result<Found, BallotError> {
         let (placement, leadership) = (&self.placement, &mut *self.guard.leadership);
         keys.iter().try_for_each(|key| transactions.quorum.check_key(key))?;
-        transactions.quorum.replica.prefetch(&keys).await;
+        transactions.quorum.replica.data.prefetch(&keys).await;
         let ballot_to_fence = None;
         let mut leader = match std::mem::replace(&mut self.has_ballot, true) {
             false => Leader::begin(transactions, placement, leadership, ballot_to_fence).await?,
@@ -390,7 +390,7 @@ impl HeldSlot<'_> {
         leader.keep_ballot();
         // A flush hides objects without changing them. This node may have learned of it only from the quorum, after the home node
         // has made its own check.
-        let is_flushed = transactions.quorum.replica.flush_version() != copies.flush_version;
+        let is_flushed = transactions.quorum.replica.flushes.version() != copies.flush_version;
         let mut result = if is_flushed { Err(BallotError::Flushed) } else { Ok(()) };
         for (key, object) in found {
             let copy = copies.objects.get(&key).cloned().unwrap_or_default();
@@ -398,7 +398,7 @@ impl HeldSlot<'_> {
                 result = Err(BallotError::CopiesDiffer);
                 // Without read repair, a stale key that transactions only read would fail every first attempt.
                 let (token, epoch) = (self.placement.installed.view.token(&key), self.placement.placement_epoch);
-                let _ = transactions.quorum.replica.merge(token, &key, object.encode(), epoch).await;
+                let _ = transactions.quorum.replica.data.merge(token, &key, object.encode(), epoch).await;
             }
         }
         result
@@ -437,9 +437,10 @@ impl HeldSlot<'_> {
 impl LocalCopies {
     async fn read(replica: &Replica, keys: Vec<Bytes>) -> Result<Self, ReplicaError> {
         // A flush that is in progress would fail the verification.
-        replica.announced_flushes().wait(keys.iter()).await;
-        let flush_version = replica.flush_version();
-        let objects = keys.into_iter().map(|key| replica.local_copy(&key).map(|copy| (key, copy.item.object)));
+        replica.flushes.announced.wait(keys.iter()).await;
+        let flush_version = replica.flushes.version();
+        let objects =
+            keys.into_iter().map(|key| replica.data.local_copy(&key).map(|copy| (key, copy.item.object)));
         Ok(Self { objects: objects.collect::<Result<_, _>>()?, flush_version })
     }
 }

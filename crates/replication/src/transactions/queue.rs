@@ -114,11 +114,11 @@ impl Transactions {
         let deadline = Instant::now() + self.quorum.limits.request_timeout * 9 / 10;
         keys.sort_unstable();
         keys.dedup();
-        replica.prefetch(keys.iter().filter(|key| slot(key) == home)).await;
+        replica.data.prefetch(keys.iter().filter(|key| slot(key) == home)).await;
         // `queue_position` is set if the client has been woken from a blocking command such as `BLPOP`. That client must not
         // overtake other woken clients that have waited longer.
         if let Some(queue_position) = transaction.queue_position {
-            replica.wait_queues.wait_for_turn(&keys, queue_position, || replica.now_ms()).await;
+            replica.observers.wait_queues.wait_for_turn(&keys, queue_position, || replica.clock.now_ms()).await;
         }
         let (reply_tx, reply) = oneshot::channel();
         let request = QueuedTransaction {
@@ -127,7 +127,7 @@ impl Transactions {
             failed_slots: BTreeSet::new(),
             keys,
             transaction,
-            since_ms: replica.now_ms(),
+            since_ms: replica.clock.now_ms(),
             deadline,
             retries: 0,
             large_read_time: Duration::ZERO,
@@ -142,7 +142,7 @@ impl Transactions {
                 return Err(RequestError::Overloaded("too many transactions are waiting for the hash slot"));
             }
             if let Some(queue_position) = request.transaction.queue_position {
-                replica.wait_queues.mark_arrived(&request.keys, queue_position);
+                replica.observers.wait_queues.mark_arrived(&request.keys, queue_position);
             }
             queue.waiting.push_back(request);
             Ok(())

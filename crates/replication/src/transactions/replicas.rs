@@ -174,7 +174,7 @@ impl Transactions {
         if let Message::Accept(proposal) | Message::AcceptIfCopiesMatch(proposal, _) = &mut message {
             // The proposal may replace an accepted batch whose outcome this replica has missed. In that case, read that batch's keys
             // from a quorum, so that its writes are not lost.
-            let missing_keys = self.quorum.replica.missing_keys(slot, proposal)?;
+            let missing_keys = self.quorum.replica.acceptor.missing_keys(slot, proposal)?;
             if !missing_keys.is_empty() {
                 let objects = self.read_as_replica(slot, placement_epoch, proposal.ballot, missing_keys).await;
                 proposal.previous_writes.extend(objects.ok_or(ReplicaError::Undecided)?);
@@ -185,7 +185,7 @@ impl Transactions {
             Message::Accept(proposal) | Message::AcceptIfCopiesMatch(proposal, _) => Some(proposal.ballot.actor),
             Message::Read { .. } | Message::Decided(_) => None,
         };
-        let answer = self.quorum.replica.handle_message(slot, message, placement_epoch).await?;
+        let answer = self.quorum.replica.acceptor.handle_message(slot, message, placement_epoch).await?;
         // Revoke the read leases that this node has granted. Otherwise a lease holder could miss a decided batch and serve stale
         // values. The leader may keep its lease, because it applies the batch before it replies to any client.
         if let Some(leader) = leader.filter(|_| !fault_injection::is_enabled("batches-ignore-lease-holders")) {
@@ -210,9 +210,12 @@ impl Transactions {
                 placement_epoch,
                 is_serving: true,
             };
-            self.quorum.replica.prefetch(&keys).await;
-            let local_copies =
-                keys.iter().map(|key| self.quorum.replica.local_copy(key)).collect::<Result<Vec<_>, _>>().ok()?;
+            self.quorum.replica.data.prefetch(&keys).await;
+            let local_copies = keys
+                .iter()
+                .map(|key| self.quorum.replica.data.local_copy(key))
+                .collect::<Result<Vec<_>, _>>()
+                .ok()?;
             let mut reader = Box::new(Proposer::for_catch_up(placement.lists(), ballot, local_copies));
             let Ok(Step::Read(objects)) =
                 self.run_proposer(&placement, &mut PastRounds::default(), &mut reader, None).await

@@ -138,7 +138,7 @@ impl<'a> Round<'a> {
                     let encoded = if omits_previous { &mut without_previous } else { &mut with_previous };
                     encoded.get_or_insert_with(|| self.encode_shortened(proposal, keys, items, omits_previous))
                 }
-                _ => whole.get_or_insert_with(|| placement.paxos_message(&message, quorum.replica.now())),
+                _ => whole.get_or_insert_with(|| placement.paxos_message(&message, quorum.replica.clock.now())),
             };
             self.send_to_peer(member, request.clone());
             self.sent.push(Sent { member, request: request.clone(), resends: 0, is_expected_to_accept });
@@ -167,7 +167,7 @@ impl<'a> Round<'a> {
         let message = Message::AcceptIfCopiesMatch(shortened, keys.to_vec());
         PaxosMessage {
             saved_bytes: bytes(&proposal.items).saturating_sub(bytes(items)),
-            ..self.placement.paxos_message(&message, self.transactions.quorum.replica.now())
+            ..self.placement.paxos_message(&message, self.transactions.quorum.replica.clock.now())
         }
     }
 

@@ -48,7 +48,7 @@ pub(super) struct Run {
 impl Run {
     pub(super) fn new(replica: Arc<Replica>, home: u16, from: ReadFrom) -> Self {
         let local_hashes = (from == ReadFrom::LocalCopies).then(Vec::new);
-        let (clock, written, replies) = (replica.stopped_clock(), BTreeSet::new(), Vec::new());
+        let (clock, written, replies) = (replica.clock.stopped(), BTreeSet::new(), Vec::new());
         let copies = Arc::new(WorkingCopies::new(replica, home));
         Self {
             copies,
@@ -70,7 +70,7 @@ impl Run {
         keys: BTreeSet<Bytes>,
     ) -> Result<(), BallotError> {
         let (replica, home) = (self.copies.replica.clone(), self.copies.home);
-        replica.announced_flushes().wait(keys.iter()).await;
+        replica.flushes.announced.wait(keys.iter()).await;
         // `locks` may still hold locks from an earlier run of the batch. The commit record is then needed even if all keys are in
         // the home slot.
         if locks.is_empty() && keys.iter().all(|key| slot(key) == home) {
@@ -80,7 +80,7 @@ impl Run {
             keys.into_iter().partition(|key| slot(key) == home);
         let record = commit_record(home);
         if !self.copies.objects.lock().contains_key(&record) {
-            replica.prefetch([&record]).await;
+            replica.data.prefetch([&record]).await;
             home_keys.insert(record);
         }
         let (home_read, locked) =
@@ -92,8 +92,8 @@ impl Run {
         //
         // Although the stopped clock advances here, a later `FLUSHDB` still hides the batch's writes, because the replicas that were
         // read have seen `locked.clock`.
-        replica.observe(locked.clock);
-        self.clock.advance_to(locked.clock.min(replica.now()));
+        replica.clock.observe(locked.clock);
+        self.clock.advance_to(locked.clock.min(replica.clock.now()));
         self.copies.actors.lock().extend(locked.actors);
         self.copies.add(locked.objects);
         Ok(())
@@ -117,7 +117,8 @@ impl Run {
     pub(super) async fn is_confirmed_by_quorum(&self, leader: &mut Leader<'_>) -> Result<bool, BallotError> {
         let found = leader.read(self.local_hashes.iter().flatten().map(|(key, _)| key.clone()).collect()).await?;
         let is_same = |(key, object): (Bytes, Object)| {
-            Some(&self.copies.replica.without_flushed(&key, object)) == self.copies.objects.lock().get(&key)
+            Some(&self.copies.replica.flushes.without_flushed(&key, object))
+                == self.copies.objects.lock().get(&key)
         };
         Ok(found.into_iter().all(is_same))
     }

@@ -37,7 +37,7 @@ impl Transactions {
         slot: u16,
         placement_epoch: u64,
     ) -> Result<(), AttemptError> {
-        let is_done = || self.quorum.replica.is_decided_in_epoch(slot, placement_epoch);
+        let is_done = || self.quorum.replica.acceptor.is_decided_in_epoch(slot, placement_epoch);
         let mut preemptions = 0;
         while !is_done()? {
             let mut guard = self.slot(slot).lock.lock().await;
@@ -99,8 +99,8 @@ pub fn recover_pending_transactions(transactions: Arc<Transactions>) -> BoxFutur
             tokio::time::sleep(RECOVERY_INTERVAL).await;
             let Some(installed) = transactions.quorum.ring.load() else { continue };
             let (mut current, mut overdue) = (HashMap::new(), Vec::new());
-            for (slot, batch) in transactions.quorum.replica.undecided() {
-                let Ok(promised) = transactions.quorum.replica.promised(slot) else { continue };
+            for (slot, batch) in transactions.quorum.replica.acceptor.undecided() {
+                let Ok(promised) = transactions.quorum.replica.acceptor.promised(slot) else { continue };
                 // A newer promise means that another leader is deciding the batch, so `checks` restarts at 1.
                 let state = (batch, promised);
                 let checks =
@@ -115,14 +115,19 @@ pub fn recover_pending_transactions(transactions: Arc<Transactions>) -> BoxFutur
                 } else if rank.is_none() {
                     // This node no longer serves the slot, so remove the slot's Paxos state. The call does nothing if the node is in the
                     // second list of a moving slot.
-                    let _ = transactions.quorum.replica.remove_transaction_record(slot).await;
+                    let _ = transactions.quorum.replica.acceptor.remove_transaction_record(slot).await;
                 }
                 current.insert(slot, (state, checks));
             }
             transactions.recover_slots(overdue).await;
             previous = current;
             transactions.expire_receipts((round..SLOTS).step_by(EXPIRY_ROUNDS.into()));
-            transactions.quorum.replica.drop_stored_replies(reply_retention(&transactions.quorum.limits)).await;
+            transactions
+                .quorum
+                .replica
+                .acceptor
+                .drop_stored_replies(reply_retention(&transactions.quorum.limits))
+                .await;
         }
     })
 }

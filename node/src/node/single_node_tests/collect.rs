@@ -34,8 +34,12 @@ async fn is_pruning_blocked_by(undecided: &[&'static str]) -> bool {
     let node = TestNode::start(net::tcp_connector()).await;
     let replica = &node.parts.replica;
     let (key, stored_object) = ("key", object(&["1", "2", "3"]));
-    let stored =
-        replica.merge(node.view.token(key.as_bytes()), key.as_bytes(), stored_object.clone(), node.view.epoch());
+    let stored = replica.data.merge(
+        node.view.token(key.as_bytes()),
+        key.as_bytes(),
+        stored_object.clone(),
+        node.view.epoch(),
+    );
     stored.await.unwrap().unwrap().await.unwrap();
     let ballot_counter = 9;
     node.accept_object(&[key], ballot_counter, object(undecided)).await;
@@ -78,7 +82,8 @@ async fn commit_record_is_not_pruned_while_an_intent_refers_to_its_ballot() {
     let node = TestNode::start(net::tcp_connector()).await;
     let (home, intent_slot) = (7, 8);
     let (key, stored_object) = (commit_record(home), object(&["1", "2", "3"]));
-    let stored = node.parts.replica.merge(node.view.token(&key), &key, stored_object.clone(), node.view.epoch());
+    let stored =
+        node.parts.replica.data.merge(node.view.token(&key), &key, stored_object.clone(), node.view.epoch());
     stored.await.unwrap().unwrap().await.unwrap();
     let entries = overwritten_entries(stored_object);
     let (entry_actor, counter) = entries.iter().next().unwrap();
@@ -97,7 +102,12 @@ async fn commit_record_is_not_pruned_while_an_intent_refers_to_its_ballot() {
             receipts: Bytes::new(),
             condition: Some(CommitCondition { home, ballot: BallotNumber { counter: 1, actor }, counter }),
         };
-        node.parts.replica.handle_message(intent_slot, Message::Accept(intent), node.view.epoch()).await.unwrap();
+        node.parts
+            .replica
+            .acceptor
+            .handle_message(intent_slot, Message::Accept(intent), node.view.epoch())
+            .await
+            .unwrap();
         assert_eq!(refuses_to_prune(&node, key.clone(), &entries).await, is_retained);
     }
 }
@@ -115,7 +125,7 @@ async fn finds_transfer(node: &TestNode, is_wanted_leader: impl Fn(MemberIndex) 
     let collector = &node.parts.collector;
     // While this lock is held, the storage engine cannot commit.
     let commits_blocked = node.engine.commits.lock();
-    let stored = node.parts.replica.merge(view.token(&record), &record, object(&["note"]), view.epoch());
+    let stored = node.parts.replica.data.merge(view.token(&record), &record, object(&["note"]), view.epoch());
     let stored = stored.now_or_never().unwrap().unwrap().unwrap();
     let collecting = tokio::spawn(collector.clone().run());
     // Wait for the collector to start a pass. The replica's in-memory counters already include the record, but the disk does not.
@@ -156,7 +166,7 @@ async fn unused_pages_are_found_after_their_partition_has_moved() {
     let NodeParts { replica, collector, ring, .. } = &*node.parts;
     let (led_slot, collection_id) = (slot(node.led_key().as_bytes()), 7);
     let page = PageKey { slot: led_slot, collection_id, number: 1 }.stored_key();
-    replica.store(node.view.token(&page), &page, object(&["page"]), node.view.epoch()).await.unwrap();
+    replica.data.store(node.view.token(&page), &page, object(&["page"]), node.view.epoch()).await.unwrap();
     let collecting = tokio::spawn(collector.clone().run());
     let mut moved = node.view.ring().clone();
     // The collector detects a move by comparing the ring with the ring of its previous pass. Raising the epoch of a partition's

@@ -66,7 +66,7 @@ async fn batch_accepted_before_the_disk_filled_is_applied() {
     let batch = node.accept(&["key"], &history).await;
     fill_disk(&node).await;
     let items = [Item { key: Bytes::from_static(b"key"), object: object(&history) }].into();
-    node.parts.replica.apply(slot(b"key"), batch, items).await.unwrap();
-    let stored = node.parts.replica.local_copy(&Bytes::from_static(b"key")).unwrap();
+    node.parts.replica.acceptor.apply(slot(b"key"), batch, items).await.unwrap();
+    let stored = node.parts.replica.data.local_copy(&Bytes::from_static(b"key")).unwrap();
     assert_eq!(value(stored.item.object), "new");
 }

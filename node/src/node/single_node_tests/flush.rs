@@ -84,7 +84,7 @@ async fn flush_hides_old_copies_and_new_writes_get_later_timestamps() {
     let node = node_with_peer_value(ahead_by(0)).await;
     let replica = &node.parts.replica;
     // Replicas compare these hashes in transactions. The flush must also change the hash of `new`, which does not exist.
-    let hashes = || [b"key", b"new"].map(|key| replica.local_copy(&Bytes::from_static(key)).unwrap().hash);
+    let hashes = || [b"key", b"new"].map(|key| replica.data.local_copy(&Bytes::from_static(key)).unwrap().hash);
     assert!(key_exists(&node).await);
     let before = hashes();
     let all_keys_hidden = node.dispatcher.flush(ALL_DATABASES).await.unwrap();
@@ -95,7 +95,7 @@ async fn flush_hides_old_copies_and_new_writes_get_later_timestamps() {
     assert!(found.visible(NOW_MS).is_none(), "a local read still returns the key");
     let after = hashes();
     assert!(before[0] != after[0] && before[1] != after[1], "the flush must change the hashes");
-    let count = || replica.count_visible_keys(Database::default(), 0..usize::from(SLOTS));
+    let count = || replica.flushes.count_visible_keys(Database::default(), 0..usize::from(SLOTS));
     assert_eq!(count().await.unwrap(), 0);
     assert!(write_other_key(&node).await > ahead_by(AHEAD_MS));
     assert_eq!(count().await.unwrap(), 1);
@@ -117,7 +117,7 @@ async fn replica_delays_leader_reads_between_the_two_phases_of_a_flush() {
     let read = async {
         node.request(paxos_request("key", &read)).await;
         // The version is 0 until the first flush.
-        node.parts.replica.flush_version()
+        node.parts.replica.flushes.version()
     };
     let (flushed, flush_version_after_read) = tokio::join!(flush, read);
     assert!(flush_version_after_read > 0);
@@ -136,8 +136,8 @@ async fn flush_without_a_quorum_hides_no_keys_and_blocks_no_transactions() {
     .await;
     node.dispatcher.flush(ALL_DATABASES).await.unwrap_err();
     let (replica, keys) = (&node.parts.replica, [Bytes::from_static(b"key")]);
-    assert_eq!(replica.flush_version(), 0);
-    assert!(replica.announced_flushes().wait(keys.iter()).now_or_never().is_some());
+    assert_eq!(replica.flushes.version(), 0);
+    assert!(replica.flushes.announced.wait(keys.iter()).now_or_never().is_some());
 }
 
 /// A node can miss the announcement, for example in a restart. It must not acknowledge the flush, because it may have served reads
@@ -175,7 +175,7 @@ async fn node_that_learns_of_a_flush_after(delay: Duration) -> TestNode {
         Box::pin(async move {
             if let Some(parts) = shared_parts.get() {
                 tokio::time::sleep(delay).await;
-                parts.replica.flush(&[ahead_by(AHEAD_MS).0]).await.unwrap();
+                parts.replica.flushes.flush(&[ahead_by(AHEAD_MS).0]).await.unwrap();
             }
             reply::Result::Stored(Stored::default())
         })
@@ -204,7 +204,12 @@ async fn transaction_that_read_before_a_flush_is_timestamped_before_it() {
                 shared_leader_clock.store(now, SeqCst);
                 // Simulate a slow response by advancing the leader's clock, further than a transaction can be backdated.
                 let replica = &shared_parts.get().unwrap().replica;
-                replica.observe(replica.now().plus_ms(replica.write_lifetime().as_millis() as u64 + AHEAD_MS));
+                replica.clock.observe(
+                    replica
+                        .clock
+                        .now()
+                        .plus_ms(replica.timestamper.write_lifetime().as_millis() as u64 + AHEAD_MS),
+                );
                 default_response(&request, peer)
             }
             _ => default_response(&request, peer),
@@ -221,7 +226,7 @@ async fn transaction_that_read_before_a_flush_is_timestamped_before_it() {
     assert!(is_visible().await);
     // A replica advances its clock past the leader's before it answers a `Read`, so a later flush gets at least this timestamp.
     let flush_time = Hlc(leader_clock_at_read.load(SeqCst)).plus_ms(1);
-    node.parts.replica.flush(&[flush_time.0]).await.unwrap();
+    node.parts.replica.flushes.flush(&[flush_time.0]).await.unwrap();
     assert!(!is_visible().await);
 }
 
@@ -269,7 +274,7 @@ async fn replica_clock_advances_past_the_leader_clock() {
     let Operation::Paxos(original) = paxos_request("key", &read) else { unreachable!() };
     let response = node.request(Operation::Paxos(PaxosMessage { now: ahead_by(AHEAD_MS).0, ..original })).await;
     assert!(matches!(response, reply::Result::PaxosAnswer(_)));
-    assert!(node.parts.replica.now() > ahead_by(AHEAD_MS));
+    assert!(node.parts.replica.clock.now() > ahead_by(AHEAD_MS));
 }
 
 #[tokio::test]

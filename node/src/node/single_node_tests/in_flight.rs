@@ -134,7 +134,7 @@ pub(super) async fn with_hello(hello: Hello, responder: Responder) -> TestNode {
 pub(super) async fn connect_to_peers(node: TestNode) -> TestNode {
     let parts = &node.parts;
     let (key, epoch) = (b"key", node.view.epoch());
-    let stored = parts.replica.merge(node.view.token(key), key, object(&["value"]), epoch).await;
+    let stored = parts.replica.data.merge(node.view.token(key), key, object(&["value"]), epoch).await;
     // The merge must succeed and change the key. Wait for its commit.
     stored.unwrap().unwrap().await.unwrap();
     tokio::spawn(parts.peers.clone().follow_ring());
@@ -150,7 +150,7 @@ pub(super) async fn connect_to_peers(node: TestNode) -> TestNode {
 
 /// Asserts that work stays in flight until one more response arrives.
 async fn assert_waits_for_last_response(node: &TestNode, response_permits: &Semaphore) {
-    let mut drained = Box::pin(node.parts.replica.grace_period().wait_for_in_flight());
+    let mut drained = Box::pin(node.parts.replica.grace_period.wait_for_in_flight());
     assert!(timeout(Duration::from_millis(300), &mut drained).await.is_err(), "a peer has not responded yet");
     response_permits.add_permits(1);
     timeout(TIMEOUT, drained).await.unwrap();
@@ -203,7 +203,7 @@ async fn write_does_not_stay_in_flight_while_a_newer_ring_is_missing() {
     let payload = Payload::Bytes(Bytes::from_static(b"value"));
     let write = Write { payload, expires_at_ms: None, causality: Causality::Overwrite };
     node.dispatcher.put(Bytes::from_static(b"other"), write, Consistency::default()).await.unwrap();
-    timeout(Duration::from_secs(30), node.parts.replica.grace_period().wait_for_in_flight()).await.unwrap();
+    timeout(Duration::from_secs(30), node.parts.replica.grace_period.wait_for_in_flight()).await.unwrap();
 }
 
 /// A node announces two subscriptions, one after the other. A peer that receives the announcements in reverse order must still
@@ -258,6 +258,6 @@ async fn replicas_know_of_tracking_clients_after_the_announcement() {
     timeout(TIMEOUT, node.dispatcher.announce_listeners()).await.unwrap();
     assert_eq!(notified_peers.lock().len(), 2);
     // `rotate` returns the nodes that have subscribed to this replica's changes, and the changed keys to report.
-    let (subscribed_nodes, _) = node.parts.replica.change_tracker.rotate(super::NOW_MS);
+    let (subscribed_nodes, _) = node.parts.replica.observers.change_tracker.rotate(super::NOW_MS);
     assert_eq!(subscribed_nodes, [Uuid::from_u128(1)], "this node also tracks the changes");
 }

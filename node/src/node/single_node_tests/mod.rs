@@ -211,7 +211,7 @@ impl TestNode {
     /// Waits until a commit has failed and its writes have been rolled back.
     async fn wait_for_rollback(&self) {
         wait_until("a commit fails", || self.parts.replica.committer().failed_commits() > 0).await;
-        tokio::time::timeout(TIMEOUT, self.parts.replica.committer().wait_for_rollbacks()).await.unwrap();
+        let _ = tokio::time::timeout(TIMEOUT, self.parts.replica.committer().wait_for_rollbacks()).await.unwrap();
     }
 
     /// Sends a request as a peer would, and returns a future for the response.

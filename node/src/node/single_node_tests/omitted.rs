@@ -28,7 +28,7 @@ async fn only_a_replica_with_the_previous_batch_accepts() {
     };
     let second = paxos_request("a", &Message::AcceptIfCopiesMatch(second, Vec::new()));
     assert_eq!(node.request(second.clone()).await, reply::Result::PaxosAnswer(Answer::CopiesDiffer.encode()));
-    let small = node.parts.replica.local_copy(&"{a}small".into()).unwrap();
+    let small = node.parts.replica.data.local_copy(&"{a}small".into()).unwrap();
     assert_eq!(small.item.object, "", "a part of the previous batch was applied");
     node.accept(&["{a}first", "{a}small"], &["one"]).await;
     for copy in ["original", "duplicate"] {

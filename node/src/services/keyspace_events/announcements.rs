@@ -106,7 +106,7 @@ impl KeyspaceEvents {
         let (events, mut confirmed) = (&self.broker.events, self.confirmed.lock());
         // Take the timestamp before reading the subscriptions. Several announcements may be in flight, and receivers keep the one with
         // the latest timestamp. If the order were reversed, that announcement could lack a subscription that another one includes.
-        let announced_at = self.replica.now().0;
+        let announced_at = self.replica.clock.now().0;
         let (node, subscriptions) = (self.ring.incarnation(), self.broker.event_subscriptions());
         let (classes, set_at) = events.classes();
         if subscriptions.is_empty() {

@@ -66,8 +66,8 @@ impl Coordinator {
 
     async fn read_group(&self, keys: &[Bytes], options: Consistency) -> Vec<Result<Object, RequestError>> {
         let (quorum, uses_local_copies) = (&self.quorum, self.uses_local_copies(options));
-        quorum.replica.wall.settled().await;
-        quorum.replica.prefetch(keys.iter().filter(|_| uses_local_copies)).await;
+        quorum.replica.clock.wall.settled().await;
+        quorum.replica.data.prefetch(keys.iter().filter(|_| uses_local_copies)).await;
         let Ok(installed) = quorum.installed() else { return vec![Err(RequestError::NoRing); keys.len()] };
         let started = Instant::now();
         let mut group = Group { quorum, installed, started, queries: Vec::new() };
@@ -226,7 +226,8 @@ impl Query {
             }
             *peers -= 1;
             if let Some(Ok(object)) = copy.take_if(|_| *peers == 0).map(decode_object) {
-                reads[position] = Progress::Done(Ok(quorum.replica.without_flushed(&keys[position], object)));
+                reads[position] =
+                    Progress::Done(Ok(quorum.replica.flushes.without_flushed(&keys[position], object)));
             }
         }
     }

@@ -212,7 +212,7 @@ impl QuorumRead {
                 Read { accepts_summary: true, accepts_lease: false, ..self.request() }
             }
             (Wanted::Reply(command), Role::Content) if state.first_queried.is_none() => {
-                let now_ms = self.quorum.replica.now_ms();
+                let now_ms = self.quorum.replica.clock.now_ms();
                 Read { accepts_summary: true, command: command.clone(), now_ms, ..self.request() }
             }
             _ => self.request(),

@@ -82,7 +82,7 @@ impl QuorumRead {
             }
         }
         // Hide the values that `FLUSHDB` or `FLUSHALL` has deleted, but that are still stored.
-        let object = self.quorum.replica.without_flushed(key, object);
+        let object = self.quorum.replica.flushes.without_flushed(key, object);
         if let Some(write_back) = write_back {
             Box::pin(write_back.wait_for_write_back()).await?;
         }
@@ -97,7 +97,7 @@ impl QuorumRead {
         if self.installed.me == Some(member) {
             let replica = self.quorum.replica.clone();
             tokio::spawn(async move {
-                let _ = replica.merge(token, &key, merged, placement_epoch).await;
+                let _ = replica.data.merge(token, &key, merged, placement_epoch).await;
                 drop(guard);
             });
         } else if let Some(peer) = self.quorum.peers.by_index(member) {

@@ -61,7 +61,7 @@ impl Objects for OneKey {
         if !is_page(key) || self.page_bytes.load(Relaxed) > SMALL_BYTES_MAX {
             return None;
         }
-        let page = self.replica.local_copy(key).ok()?.item.object;
+        let page = self.replica.data.local_copy(key).ok()?.item.object;
         self.page_bytes.fetch_add(page.len(), Relaxed);
         decode_object(page).ok()
     }
@@ -80,16 +80,16 @@ impl Coordinator {
         if command.is_empty() {
             return (bytes >= SUMMARIZED_BYTES_MIN).then(|| Summary { hash: copy.hash, ..Summary::default() });
         }
-        let (object, flushed) = (decode_object(copy.value).ok()?, replica.flush_time_of(key));
-        let object = replica.without_flushed(key, object);
+        let (object, flushed) = (decode_object(copy.value).ok()?, replica.flushes.time_of(key));
+        let object = replica.flushes.without_flushed(key, object);
         let has_pages = referenced_collections(&object).next().is_some();
-        if (bytes < SUMMARIZED_BYTES_MIN && !has_pages) || replica.wall.is_in_doubt() {
+        if (bytes < SUMMARIZED_BYTES_MIN && !has_pages) || replica.clock.wall.is_in_doubt() {
             return None;
         }
         let objects =
             Arc::new(OneKey { replica: replica.clone(), key: key.clone(), object, page_bytes: 0.into() });
         let mut write_context =
-            replica.transaction_write_context(placeholder_actor(), &mut replica.stopped_clock(), None);
+            replica.timestamper.transaction_write_context(placeholder_actor(), &mut replica.clock.stopped(), None);
         // The requester judges the expiry of objects that it fetches, and its clients must not see a key expire at two different times.
         if *now_ms > 0 {
             write_context.now_ms = *now_ms;
@@ -116,7 +116,7 @@ impl QuorumRead {
             return Conclusion::NeedsObjects;
         }
         // A responder reports the flushes that it knows before its response, and the executing replica may have missed one.
-        let is_current = |summary: &&Summary| Hlc(summary.flushed) >= self.quorum.replica.flush_time_of(key);
+        let is_current = |summary: &&Summary| Hlc(summary.flushed) >= self.quorum.replica.flushes.time_of(key);
         let executed = summaries.iter().map(|(_, summary)| summary).find(|summary| !summary.reply.is_empty());
         if let Some(summary) = executed.filter(is_current).filter(|_| !responses.may_need_write_back()) {
             return Conclusion::Reply(summary.reply.clone());

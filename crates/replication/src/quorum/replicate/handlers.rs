@@ -30,7 +30,7 @@ impl QuorumClient {
         StoreAll { items }: StoreAll,
     ) -> BoxFuture<'static, Handled> {
         Box::pin(async move {
-            self.replica.prefetch(items.iter().map(|item| &item.key)).await;
+            self.replica.data.prefetch(items.iter().map(|item| &item.key)).await;
             let supports_lease_holders = true;
             let mut results = join_mostly_ready(
                 items.into_iter().map(|item| self.store(&installed, item, supports_lease_holders)),
@@ -65,7 +65,7 @@ impl QuorumClient {
             return Handled::Done(invalid_request(error));
         }
         let token = installed.view.token(key);
-        let durable = match self.replica.merge(token, key, item.object, placement_epoch).await {
+        let durable = match self.replica.data.merge(token, key, item.object, placement_epoch).await {
             Ok(durable) => durable,
             Err(error) => return Handled::Done(self.error_reply(error)),
         };

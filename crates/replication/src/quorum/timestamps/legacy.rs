@@ -34,7 +34,7 @@ impl Spans {
         self.span = self.remaining();
         // A write that another node has forwarded arrives with a bounded span. Reserve the end of that span for the next attempt.
         let reserved_ms = timeout_ms / 4;
-        let attempt_span = self.span.for_attempt(replica.now(), timeout_ms, reserved_ms);
+        let attempt_span = self.span.for_attempt(replica.clock.now(), timeout_ms, reserved_ms);
         self.in_flight_until = attempt_span.until;
         attempt_span
     }

@@ -83,6 +83,18 @@ struct Shared {
 #[must_use = "an unused reservation is released immediately"]
 pub struct Reservation(Permits);
 
+/// The number of commits that had failed at some moment. What was read since then is valid until [another fails](Committer::has_failed_since).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[must_use]
+pub struct RollbackMark(u64);
+
+#[cfg(test)]
+impl RollbackMark {
+    pub(crate) const fn after(failed_commits: u64) -> Self {
+        Self(failed_commits)
+    }
+}
+
 impl Reservation {
     /// Marks a write that no caller waits for yet. Such a write does not start a commit immediately, because the next write
     /// would have to queue behind that commit.
@@ -261,21 +273,31 @@ impl Committer {
         self.0.shared.failed.load(Ordering::Acquire)
     }
 
-    /// Waits until all failed groups have been rolled back, and returns their number. To validate a read, call this before it
-    /// and `failed_commits` after it. If the number has grown, the value that was read may have been rolled back.
-    pub async fn wait_for_rollbacks(&self) -> u64 {
+    /// Waits until all failed commits have been rolled back, and returns a mark for the reads that follow.
+    pub async fn wait_for_rollbacks(&self) -> RollbackMark {
         loop {
-            if let Some(rolled_back) = self.finished_rollbacks() {
-                return rolled_back;
+            if let Some(mark) = self.finished_rollbacks() {
+                return mark;
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Like [`Self::wait_for_rollbacks`], but returns `None` instead of waiting.
-    pub(crate) fn finished_rollbacks(&self) -> Option<u64> {
-        Some(self.0.shared.rolled_back.load(Ordering::Acquire))
-            .filter(|&rolled_back| rolled_back == self.failed_commits())
+    pub(crate) fn finished_rollbacks(&self) -> Option<RollbackMark> {
+        Some(RollbackMark(self.0.shared.rolled_back.load(Ordering::Acquire)))
+            .filter(|&mark| !self.has_failed_since(mark))
+    }
+
+    /// Returns a mark for the writes that follow. It does not validate reads, because a rollback may be in progress.
+    pub(crate) fn mark_before_write(&self) -> RollbackMark {
+        RollbackMark(self.failed_commits())
+    }
+
+    /// Whether a commit has failed since a mark was taken.
+    #[must_use]
+    pub fn has_failed_since(&self, mark: RollbackMark) -> bool {
+        self.failed_commits() != mark.0
     }
 
     /// Returns whether the disk is believed to have space for new data. Costs one atomic load unless the disk is full.

@@ -1,0 +1,218 @@
+//! Merges objects from other replicas, and from decided transactions, into the local copies.
+
+use super::ObjectStore;
+use super::write::new_value;
+use crate::fault_injection;
+use crate::replica::error::ReplicaError;
+use crate::replica::storage_key::{temporary_key, token_and_key};
+use crate::replica::table::{NewValue, RecordChange, Table};
+use crate::storage::{Purpose, Reservation, Submitted};
+use annulus_store::is_page;
+use bytes::Bytes;
+use dynamo::hlc::Hlc;
+use dynamo::object::{CodecError, Object};
+use dynamo::token::Token;
+use dynamo::transaction::{Item, Items};
+use smallvec::SmallVec;
+
+/// How long after the repair of a page its slot is scanned for unused pages. One scan then covers many repairs.
+const REPAIRED_PAGE_SCAN_DELAY_MS: u64 = 5_000;
+
+/// How another replica's object has reached this node.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Origin {
+    /// In a request of its own. The purpose determines whether a full disk accepts it.
+    Request(Purpose),
+    /// In a page of many objects. They share commits, and do not displace the objects that clients use from the cache. The purpose
+    /// determines whether a full disk accepts them. A deleted, expired or flushed object always counts as a deletion.
+    Pull(Purpose),
+}
+
+impl ObjectStore {
+    /// Merges another replica's object into the local copy. Returns a future that resolves when the result is durable, or `None`
+    /// if `incoming` contains nothing new.
+    ///
+    /// # Errors
+    /// [`ReplicaError`]. Nothing is stored in that case.
+    pub async fn merge(
+        &self,
+        token: Token,
+        key: &[u8],
+        incoming: Bytes,
+        placement_epoch: u64,
+    ) -> Result<Option<Submitted>, ReplicaError> {
+        self.prefetch([key]).await;
+        self.merge_from(Origin::Request(Purpose::NewData), token, key, incoming, placement_epoch).await
+    }
+
+    /// Merges another replica's object into the local copy, and waits until the result is durable.
+    ///
+    /// # Errors
+    /// [`ReplicaError`]. After a disk failure, the object may have been stored.
+    pub async fn store(
+        &self,
+        token: Token,
+        key: &[u8],
+        incoming: Bytes,
+        placement_epoch: u64,
+    ) -> Result<(), ReplicaError> {
+        match self.merge(token, key, incoming, placement_epoch).await? {
+            Some(durable) => Ok(durable.await?),
+            None => Ok(()),
+        }
+    }
+
+    /// Like [`Self::merge`], for a hint that a full disk has refused. It may use a part of the reserve, and an object that this node
+    /// already has needs no space.
+    ///
+    /// # Errors
+    /// [`ReplicaError`]. Nothing is stored in that case.
+    pub(crate) async fn merge_refused_hint(
+        &self,
+        token: Token,
+        key: &[u8],
+        incoming: Bytes,
+        placement_epoch: u64,
+    ) -> Result<Option<Submitted>, ReplicaError> {
+        self.prefetch([key]).await;
+        let local = self.table.read(&temporary_key(token, key))?.map(|stored| Object::decode(stored.value));
+        let (local, object) = (local.transpose()?.unwrap_or_default(), Object::decode(incoming.clone())?);
+        let is_new = local.merge(&object).without_lost_overwrites() != local;
+        let purpose = if is_new { Purpose::Handoff } else { Purpose::Deletion };
+        self.merge_from(Origin::Request(purpose), token, key, incoming, placement_epoch).await
+    }
+
+    /// Like [`Self::merge`], for any origin. The caller must [prefetch](Self::prefetch) the key.
+    ///
+    /// # Errors
+    /// [`ReplicaError`]. Nothing is stored in that case.
+    pub(crate) async fn merge_from(
+        &self,
+        origin: Origin,
+        token: Token,
+        key: &[u8],
+        incoming: Bytes,
+        placement_epoch: u64,
+    ) -> Result<Option<Submitted>, ReplicaError> {
+        let object = Object::decode(incoming.clone())?;
+        if object.is_transactional() && !fault_injection::is_enabled("archive-cut-admits-repairs") {
+            self.pauses.defer_while(|| true).await;
+        }
+        let (purpose, is_pulled) = match origin {
+            Origin::Request(purpose) => (purpose, false),
+            Origin::Pull(purpose) => (purpose, true),
+        };
+        let is_fill = purpose == Purpose::Rebalancing && self.ring.is_filling(token);
+        let purpose = self.purpose_of_object(key, &object, purpose);
+        let reservation = self.table.committer.reserve_for(purpose, key.len() + incoming.len()).await?;
+        let reservation = if is_fill { reservation.unlogged() } else { reservation };
+        let reservation = if is_pulled { reservation.deferred() } else { reservation };
+        let ((), submitted) = self.table.update(&temporary_key(token, key), reservation, |current| {
+            self.admit(token, placement_epoch)?;
+            let Some(merged) = self.merged(token, key, current, incoming, &object)? else {
+                return Ok((None, ()));
+            };
+            // Schedule garbage collection if a flush hides the object.
+            self.flushes.mark_if_hidden(token.slot(), key, object.max_timestamp());
+            // Transactions write pages, so this page comes from a repair. Its collection may have been deleted long ago.
+            if is_page(key) && object.visible_ignoring_expiry().is_some() {
+                self.summary
+                    .counters
+                    .schedule_scan(token.slot().into(), self.clock.now_ms() + REPAIRED_PAGE_SCAN_DELAY_MS);
+            }
+            Ok::<_, ReplicaError>((Some(NewValue { is_cached: !is_pulled, ..merged }), ()))
+        })?;
+        // Advance the clock past the object's timestamps.
+        self.clock.observe_object(&object);
+        if submitted.is_some() {
+            // Invalidate client-side caches.
+            self.observers.change_tracker.record(key);
+        }
+        Ok(submitted)
+    }
+
+    /// Returns the encoded result of merging another replica's object with the local copy, `current`. Returns `None` if the other
+    /// object contains nothing new. `incoming` is that object's encoding, and `object` its decoded form. Hold the key's lock.
+    fn merged(
+        &self,
+        token: Token,
+        key: &[u8],
+        current: Option<Bytes>,
+        incoming: Bytes,
+        object: &Object,
+    ) -> Result<Option<NewValue>, CodecError> {
+        // `invalidate_returned` stops this node from reusing one of its actors if `object` has dots of that actor that the local copy
+        // lacks. Reusing the actor could repeat a dot.
+        let Some(current) = current else {
+            self.actors.invalidate_returned(token, None, object.counters());
+            return Ok(Some(new_value(key, None, object, incoming)));
+        };
+        if current == incoming {
+            return Ok(None);
+        }
+        let (local_bytes, local) = (current.len(), Object::decode(current)?);
+        self.actors.invalidate_returned(token, Some(&local), object.counters());
+        // The stored value may be from before a restart, or from a time at which this node's own clock was ahead.
+        if let Some(stored) = local.max_timestamp().filter(|&stored| Some(stored) > object.max_timestamp()) {
+            self.clock.record_if_ahead(stored);
+        }
+        let mut merged = local.merge(object);
+        // The next two blocks are deliberate bugs that tests can enable, to verify that they detect them.
+        if fault_injection::is_enabled("merge-drops-sibling") && local.max_timestamp() < object.max_timestamp() {
+            merged = object.clone();
+        }
+        if let Some(change) = fault_injection::after_merge(&local, object) {
+            let context = self.timestamper.transaction_write_context(
+                self.transaction_actor(),
+                &mut self.clock.stopped(),
+                merged.max_timestamp(),
+            );
+            let changed = merged.change(&change, context);
+            merged = changed.0.unwrap_or(merged);
+        }
+        // The merge may have restored version vector entries that were recently pruned, so prune them again.
+        merged = self.recently_pruned.reapply(key, merged).without_lost_overwrites();
+        if merged == local {
+            return Ok(None);
+        }
+        let encoded = if merged == *object { incoming } else { merged.encode() };
+        Ok(Some(new_value(key, Some((&local, local_bytes)), &merged, encoded)))
+    }
+
+    /// Updates the record at `record_key` in `records`, and merges objects of its `slot`, in one commit. `change` runs under the
+    /// record's lock. It returns the [new record](RecordChange::record), the objects, and a result for the caller.
+    pub(in crate::replica) fn update_with_record<R>(
+        &self,
+        (records, record_key): (&Table, &[u8]),
+        slot: u16,
+        reservation: Reservation,
+        change: impl FnOnce(Option<Bytes>) -> Result<(Option<Bytes>, Items, R), ReplicaError>,
+    ) -> Result<(R, Option<Submitted>), ReplicaError> {
+        // The keys of the merged items, and the newest timestamp in each.
+        let (mut keys, mut timestamps) = (SmallVec::<[Bytes; 1]>::new(), SmallVec::<[Option<Hlc>; 1]>::new());
+        let change_record = |current: Option<Bytes>| {
+            let (record, items, result) = change(current)?;
+            let items = items.into_iter().filter(|item| !item.object.is_empty());
+            let objects = items.map(|Item { key, object }| {
+                let storage_key = temporary_key(self.ring.token_of(&key), &key);
+                keys.push(key);
+                (storage_key, object)
+            });
+            Ok(RecordChange { record, objects: objects.collect(), result })
+        };
+        let merge = |storage_key: &[u8], current: Option<Bytes>, incoming: Bytes| {
+            let object = Object::decode(incoming.clone())?;
+            timestamps.push(object.max_timestamp());
+            let Some((token, key)) = token_and_key(storage_key) else { return Ok(None) };
+            Ok::<_, ReplicaError>(self.merged(token, key, current, incoming, &object)?)
+        };
+        let changed = records.update_with(record_key, &self.table, reservation, change_record, merge)?;
+        // Advance the clock past the new timestamps, and schedule garbage collection for objects that a `FLUSHDB` hides.
+        timestamps.iter().flatten().for_each(|&newest| self.clock.observe(newest));
+        keys.iter().zip(timestamps).for_each(|(key, newest)| self.flushes.mark_if_hidden(slot, key, newest));
+        // Notify blocked clients (`BLPOP`) and client-side caches.
+        self.observers.wait_queues.mark_changed(&keys);
+        keys.iter().for_each(|key| self.observers.change_tracker.record(key));
+        Ok(changed)
+    }
+}

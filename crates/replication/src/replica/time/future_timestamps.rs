@@ -1,0 +1,53 @@
+//! Tracks timestamps that were ahead of this node's wall clock when it received them.
+//!
+//! Such a *future timestamp* comes from a clock that is fast or, below data level 5, from a retried write. A coordinator that has
+//! missed a value with a future timestamp would give the next write an earlier timestamp, and the new write would be lost. So replicas
+//! report future timestamps in their replies, and the coordinator repeats its write with a later timestamp.
+//!
+//! A value that is newer than the write, but has no future timestamp, need not be reported. It was written concurrently, so either may win.
+
+use dynamo::hlc::{Clock, Hlc};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::SeqCst;
+
+/// Maximum skew between correctly synchronized clocks, in milliseconds.
+pub const SKEW_TOLERANCE_MS: u64 = 50;
+/// Maximum time from the assignment of a write's timestamp until the write reaches a replica, in milliseconds.
+const IN_FLIGHT_MS_MAX: u64 = 10_000;
+
+/// The latest timestamps that were ahead of the wall clock, in Unix milliseconds. Zero if there has been none.
+#[derive(Default)]
+pub(super) struct FutureTimestamps {
+    near_ms: AtomicU64,
+    /// Those beyond the drift limit. If they counted as near, every concurrent write would be reported until their time has come.
+    distant_ms: AtomicU64,
+}
+
+impl FutureTimestamps {
+    /// Records a timestamp that leads the wall clock by at least `SKEW_TOLERANCE_MS`.
+    pub(super) fn record(&self, timestamp: Hlc, wall_ms: u64) {
+        let latest_ms = match timestamp.millis().saturating_sub(wall_ms) {
+            ..SKEW_TOLERANCE_MS => return,
+            SKEW_TOLERANCE_MS..=Clock::DRIFT_MAX_MS => &self.near_ms,
+            _ => &self.distant_ms,
+        };
+        latest_ms.fetch_max(timestamp.millis(), SeqCst);
+    }
+
+    /// Forgets the timestamps that were near to a wall clock that has since been set back.
+    pub(super) fn clear(&self) {
+        self.near_ms.store(0, SeqCst);
+    }
+
+    /// Returns a test of whether a timestamp may have been ahead when it arrived, or `None` if no such timestamp still matters.
+    pub(super) fn filter(&self, now_ms: impl FnOnce() -> u64) -> Option<impl Fn(Hlc) -> bool> {
+        let (near_ms, distant_ms) = (self.near_ms.load(SeqCst), self.distant_ms.load(SeqCst));
+        let now_ms = (near_ms.max(distant_ms) > 0).then(now_ms)?;
+        // `record` ignores a timestamp that leads the wall clock by less than `SKEW_TOLERANCE_MS`. Such a timestamp may be higher than
+        // the recorded one, so allow that margin.
+        let was_ahead = move |newest: Hlc| {
+            newest.millis() <= near_ms + SKEW_TOLERANCE_MS || newest.millis() >= now_ms + SKEW_TOLERANCE_MS
+        };
+        (near_ms.max(distant_ms) + IN_FLIGHT_MS_MAX >= now_ms).then_some(was_ahead)
+    }
+}
