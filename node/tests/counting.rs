@@ -7,7 +7,7 @@
 use annulus_node::config::Limits;
 use annulus_node::node::overlays;
 use annulus_replication::replica::{
-    Hints, Overlay, Replica, ReplicaParts, StoredHint, Table, maintenance, storage_key,
+    GracePeriod, Hints, Overlay, Replica, ReplicaParts, StoredHint, Table, maintenance, storage_key,
 };
 use annulus_replication::ring_state::RingState;
 use annulus_replication::storage::{ActorIds, Committer, Engine, Keyspace, MemoryEngine, Mutation, Reader};
@@ -56,7 +56,8 @@ async fn store_hint(hints: &Hints, object: Bytes) -> bool {
 fn only_hint(hints: &Hints) -> StoredHint {
     assert!(hints.targets().into_iter().eq([TARGET]));
     let (after, items_max) = (None, 10);
-    let mut page = futures::executor::block_on(hints.page(TARGET, after, items_max)).unwrap();
+    let guard = Arc::new(GracePeriod::default()).enter();
+    let mut page = futures::executor::block_on(hints.page(&guard, TARGET, after, items_max)).unwrap();
     assert!(page.next.is_none() && page.hints.len() == 1);
     page.hints.remove(0)
 }

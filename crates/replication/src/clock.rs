@@ -19,6 +19,10 @@ pub(crate) const STEP_WAIT_MAX: Duration = Duration::from_secs(2);
 /// The value of `system_offset` while the clock simply is the system clock. That is the case before the first vote.
 const UNGUARDED: i64 = i64::MIN;
 
+/// How often the time had been corrected at some moment.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) struct ClockCorrections(u64);
+
 /// The wall clock. Offsets are in microseconds.
 pub struct WallClock {
     system: SystemClock,
@@ -32,7 +36,7 @@ pub struct WallClock {
     /// Whether `awaited_until` is set. Each request reads this.
     is_awaited: AtomicBool,
     /// Number of votes that have found the time wrong after requests had used it.
-    pub(crate) corrections: AtomicU64,
+    corrections: AtomicU64,
     /// Starts a vote.
     pub(crate) vote_wanted: Notify,
 }
@@ -94,18 +98,23 @@ impl WallClock {
         self.pending_vote().into()
     }
 
-    /// Returns a mark for [`Self::was_wrong`], which a write takes before it uses the time.
-    pub(crate) fn mark(&self) -> u64 {
-        self.corrections.load(SeqCst)
+    /// Returns the argument for [`Self::was_wrong`], which a write takes before it uses the time.
+    pub(crate) fn corrections(&self) -> ClockCorrections {
+        ClockCorrections(self.corrections.load(SeqCst))
     }
 
-    /// Whether the time has been corrected since the mark. A write must not be acknowledged then: it may already have expired, or
+    /// Records that a vote has found the time wrong after requests had used it.
+    pub(crate) fn record_correction(&self) {
+        self.corrections.fetch_add(1, SeqCst);
+    }
+
+    /// Whether the time has been corrected since `before`. A write must not be acknowledged then: it may already have expired, or
     /// have lost to an earlier write.
-    pub(crate) async fn was_wrong(&self, mark: u64) -> bool {
+    pub(crate) async fn was_wrong(&self, before: ClockCorrections) -> bool {
         if self.is_in_doubt() {
             self.settled().await;
         }
-        self.mark() != mark
+        self.corrections() != before
     }
 
     /// Requests a vote, and makes requests wait for it for up to `wait_max`.

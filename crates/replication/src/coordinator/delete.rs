@@ -102,10 +102,13 @@ impl WriteAttempt<'_> {
             TimestampMode::Proposed(_) | TimestampMode::Final(_) => return Ok(Lookup::Unknown),
         };
         // Delays the removal of tombstones until the value that is read has been stored.
-        let _operation = replica.grace_period_guard();
+        let operation = replica.grace_period_guard();
         let Some(found) = self.read_all_replicas().await else { return Ok(Lookup::Unknown) };
         if found.visible(replica.clock.now_ms()).is_some() {
-            replica.data.merge(token, key, found.encode(), installed.view.placement_epoch(token)).await?;
+            replica
+                .data
+                .merge(&operation, token, key, found.encode(), installed.view.placement_epoch(token))
+                .await?;
             return Ok(Lookup::Exists);
         }
         // While a partition moves, a recent write may be only in the other list and in hints.

@@ -4,6 +4,7 @@
 //! attempt, so that a retried write does not take effect twice.
 
 use super::Coordinator;
+use crate::clock::ClockCorrections;
 use crate::fault_injection;
 use crate::quorum::QuorumClient;
 use crate::quorum::attempt::AttemptError;
@@ -11,9 +12,9 @@ use crate::quorum::codec::decode_error;
 use crate::quorum::forward::unreachable_error;
 use crate::quorum::replicate::Replication;
 use crate::quorum::timestamps::{BACKDATING_MS, Timestamps, outcome_unknown};
-use crate::replica::{CoordinatedWrite, OnTransactionalKey, OperationGuard, ReplicaError, UnreplicatedWrite};
+use crate::replica::{CoordinatedWrite, LocalWrite, OnTransactionalKey, OperationGuard, ReplicaError};
 use crate::ring_state::InstalledRing;
-use crate::storage::{RollbackMark, Submitted};
+use crate::storage::Submitted;
 use annulus_proto::v1::request::Operation;
 use annulus_proto::v1::{Coordinate, coordinate};
 use annulus_store::{Causality, Consistency, RequestError, Write, Written};
@@ -49,10 +50,7 @@ pub(super) struct StoredWrite<'a> {
     /// The latest timestamp in the object after the write.
     newest: Option<Hlc>,
     timestamp_mode: TimestampMode,
-    /// Until this ends, this node does not serve the key under its read lease, because a quorum may lack the write.
-    unreplicated: UnreplicatedWrite<'a>,
-    /// Taken before the write.
-    mark: RollbackMark,
+    local: LocalWrite<'a>,
     on_claim: OnClaim,
 }
 
@@ -61,11 +59,12 @@ impl Coordinator {
     pub async fn write(&self, key: &Bytes, write: &Write, options: Consistency) -> Result<Written, RequestError> {
         let replica = &self.quorum.replica;
         replica.clock.wall.settled().await;
-        let (mark, timestamps) = (replica.clock.wall.mark(), Timestamps::new(replica, &write.payload, None));
+        let (corrections, timestamps) =
+            (replica.clock.wall.corrections(), Timestamps::new(replica, &write.payload, None));
         let installed = &self.quorum.installed()?;
         let token = installed.view.token(key);
         WriteAttempt { coordinator: self, installed, key, token, write, options, timestamps: &timestamps }
-            .complete(mark, None)
+            .complete(corrections, None)
             .await
     }
 }
@@ -94,11 +93,11 @@ impl<'a> WriteAttempt<'a> {
         route.start(may_coordinate, || peers.first_replica(self.installed, &route.placement.preference))
     }
 
-    /// Makes this attempt of a client's write, and any further ones. `mark` is from the wall clock. `stored` is set if the attempt has
+    /// Makes this attempt of a client's write, and any further ones. `corrections` is from before the write used the time. `stored` is set if the attempt has
     /// already started its replication.
     pub(super) async fn complete(
         self,
-        mark: u64,
+        corrections: ClockCorrections,
         stored: Option<StoredWrite<'a>>,
     ) -> Result<Written, RequestError> {
         self.check_size()?;
@@ -122,7 +121,7 @@ impl<'a> WriteAttempt<'a> {
         if timestamps.age() >= replica.timestamper.write_lifetime() {
             return Err(RequestError::TimedOut(quorum.limits.request_timeout));
         }
-        if replica.clock.wall.was_wrong(mark).await { Err(outcome_unknown()) } else { Ok(written) }
+        if replica.clock.wall.was_wrong(corrections).await { Err(outcome_unknown()) } else { Ok(written) }
     }
 
     /// Performs steps until the attempt ends. Rare steps are boxed, to keep the future small for the usual one, `Store`.
@@ -214,36 +213,26 @@ impl<'a> WriteAttempt<'a> {
                 OnTransactionalKey::Overwrite
             }
         };
-        // No tombstone is collected while the guard is held. Otherwise an in-flight copy could resurrect the key.
-        let (guard, mark) = (replica.grace_period_guard(), replica.committer().mark_before_write());
-        let unreplicated = replica.unreplicated.begin(token, &replica.read_leases);
+        let (guard, local) = replica.begin_write(token);
         let time_limit = coordinator.quorum.limits.request_timeout;
         // This waits only if the commit queue is full.
         let coordinated = timeout(
             time_limit,
-            replica.coordinate(token, key, write, placement_epoch, on_transactional_key, timestamp_mode),
+            local.coordinate(key, write, placement_epoch, on_transactional_key, timestamp_mode),
         )
         .await;
         let error = match coordinated {
             Ok(Ok((CoordinatedWrite { encoded, object, written }, durable))) => {
                 let newest = object.max_timestamp();
                 let replication = self.replication(encoded, Some(durable), guard);
-                return Ok(Some(StoredWrite {
-                    replication,
-                    written,
-                    newest,
-                    timestamp_mode,
-                    unreplicated,
-                    mark,
-                    on_claim,
-                }));
+                return Ok(Some(StoredWrite { replication, written, newest, timestamp_mode, local, on_claim }));
             }
             Ok(Err(ReplicaError::TransactionalKey)) => None,
             Ok(Err(ReplicaError::Undecided)) => Some(AttemptError::Retry),
             Ok(Err(error)) => Some(error.into()),
             Err(_) => Some(RequestError::TimedOut(time_limit).into()),
         };
-        unreplicated.end();
+        local.not_stored();
         error.map_or(Ok(None), Err)
     }
 
@@ -260,16 +249,10 @@ impl<'a> WriteAttempt<'a> {
     /// Waits until a write whose replication has started may be acknowledged.
     pub(super) async fn finish_write(&self, stored: StoredWrite<'_>) -> Result<StepResult, AttemptError> {
         let Self { coordinator, key, token, write, .. } = *self;
-        let StoredWrite { replication, written, newest, timestamp_mode, unreplicated, mark, on_claim } = stored;
+        let StoredWrite { replication, written, newest, timestamp_mode, local, on_claim } = stored;
         let replica = &coordinator.quorum.replica;
         replication.wait_for_quorum().await?;
-        unreplicated.end();
-        if replica.committer().has_failed_since(mark)
-            && !fault_injection::is_enabled("lease-kept-after-failed-local-write")
-        {
-            // A local disk write has failed, so this write may exist only on other replicas. Stop serving reads under leases.
-            replica.read_leases.drop_all_slots();
-        }
+        local.replicated();
         // The other replicas may have reported a FLUSHDB with a later timestamp, which would hide the write.
         if written.timestamp <= replication.flush_time() {
             // Clients may have read a slow write before the flush, so it must not take effect again. But it cannot be acknowledged
@@ -311,11 +294,14 @@ impl<'a> WriteAttempt<'a> {
         if replica.clock.now() > future {
             return Ok(true);
         }
-        let _operation = replica.grace_period_guard();
+        let operation = replica.grace_period_guard();
         let found = coordinator.read(key.clone(), Consistency::majority(installed.view.ring().quorums)).await?;
         let is_found = found.max_timestamp() > Some(replica.clock.now());
         if is_found {
-            replica.data.merge(token, key, found.encode(), installed.view.placement_epoch(token)).await?;
+            replica
+                .data
+                .merge(&operation, token, key, found.encode(), installed.view.placement_epoch(token))
+                .await?;
         }
         Ok(is_found)
     }

@@ -100,14 +100,14 @@ impl Coordinator {
         let Some(installed) = &ring.load() else {
             return group.iter().map(|(index, _)| (*index, Err(RequestError::NoRing))).collect();
         };
-        let mark = replica.clock.wall.mark();
+        let corrections = replica.clock.wall.corrections();
         let timestamps: Vec<_> = group
             .iter()
             .map(|&(index, shared)| Timestamps::new(replica, &writes[index].1.payload, shared))
             .collect();
         let (mut grouped, others) = (Vec::with_capacity(group.len()), FuturesUnordered::new());
         let complete = |index: usize, attempt, stored| {
-            WriteAttempt::complete(attempt, mark, stored).map(move |written| (index, written))
+            WriteAttempt::complete(attempt, corrections, stored).map(move |written| (index, written))
         };
         for (&(index, _), timestamps) in group.iter().zip(&timestamps) {
             let (key, write) = &writes[index];

@@ -3,7 +3,8 @@
 
 use super::{Peer, PeerError, Peers, failure_reply};
 use crate::clock::{STEP_WAIT_MAX, differ};
-use annulus_proto::v1::{ReadClock, failure, reply, request::Operation};
+use annulus_proto::v1::request::Operation;
+use annulus_proto::v1::{ReadClock, failure, reply};
 use bytes::Bytes;
 use dynamo::clock_vote::Vote;
 use dynamo::ring::Ring;
@@ -12,7 +13,6 @@ use futures::future::{BoxFuture, join_all};
 use futures::stream::FuturesUnordered;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 use tokio::time::timeout;
 use uuid::Uuid;
@@ -139,8 +139,9 @@ impl Peers {
             clock.set(system, offset);
             if result.is_some() {
                 self.replica.flushes.rewind_logical_clock(!is_first);
-                let was_wrong = std::mem::take(&mut status.was_cut_off) && differ(offset, in_use);
-                clock.corrections.fetch_add(was_wrong.into(), SeqCst);
+                if std::mem::take(&mut status.was_cut_off) && differ(offset, in_use) {
+                    clock.record_correction();
+                }
             }
             status.is_unconfirmed = result.is_none() && (is_first || previous.is_unconfirmed);
             status.is_certain = result.is_some() || is_certain;

@@ -13,7 +13,7 @@ mod hints;
 use super::QuorumClient;
 use crate::fault_injection;
 use crate::peers::{PeerError, PeerResult, RESENDS_MAX};
-use crate::replica::{NodeId, OperationGuard, ReplicaError};
+use crate::replica::{NodeId, OperationGuard, ReplicaError, durable};
 use crate::ring_state::InstalledRing;
 use crate::storage::{CommitListener, StorageError, Submitted};
 use annulus_proto::v1::request::Operation;
@@ -48,7 +48,7 @@ pub(crate) struct Replication {
     pub(crate) started: Instant,
     state: Mutex<State>,
     /// Keeps garbage collection from removing a tombstone while this possibly older object is in flight.
-    _operation: OperationGuard,
+    operation: OperationGuard,
 }
 
 struct State {
@@ -148,7 +148,7 @@ impl Replication {
             local_copy_member,
             started: Instant::now(),
             state: Mutex::new(state),
-            _operation: operation,
+            operation,
         });
         if let Some(local_commit) = local_commit {
             // The result for the local copy arrives through `impl CommitListener`, below.
@@ -450,7 +450,9 @@ impl Replication {
         let (replication, replica) = (self.clone(), self.quorum.replica.clone());
         let (token, key, object) = (self.token, self.key.clone(), self.object.clone());
         self.spawn(state, async move {
-            match replica.data.store(token, &key, object, placement_epoch).await {
+            match durable(replica.data.merge(&replication.operation, token, &key, object, placement_epoch).await)
+                .await
+            {
                 Ok(()) => replication.local_stored_event(member),
                 Err(ReplicaError::RingChanged) => {
                     Event::RingChanged { member, epoch: replication.quorum.ring.epoch() }

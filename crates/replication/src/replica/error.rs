@@ -1,6 +1,6 @@
 //! The errors of the local replica.
 
-use crate::storage::{EngineError, StorageError};
+use crate::storage::{EngineError, StorageError, Submitted};
 use dynamo::hlc::Hlc;
 use dynamo::object::CodecError;
 
@@ -49,4 +49,15 @@ pub enum ReplicaError {
     /// Local storage rejected the write, or failed to commit it.
     #[error(transparent)]
     Storage(#[from] StorageError),
+}
+
+/// Waits until the result of a write is durable. After a failed commit, the write may have been stored.
+///
+/// # Errors
+/// Fails if the write or its commit has failed.
+pub async fn durable(write: Result<Option<Submitted>, ReplicaError>) -> Result<(), ReplicaError> {
+    match write? {
+        Some(commit) => Ok(commit.await?),
+        None => Ok(()),
+    }
 }

@@ -7,7 +7,7 @@
 use super::hints::{Hints, split_hint_key, target_and_token};
 use super::summary::counters_codec;
 use super::{ReplicaError, split_storage_key, storage_key};
-use crate::replica::{Counters, Leaves, Overlay, Table};
+use crate::replica::{Counters, GracePeriod, Leaves, Overlay, Table};
 use crate::storage::{Committer, Engine, Keyspace, MemoryEngine, Mutation, Reader};
 use annulus_fuzz::{FuzzRng, fuzz, mutate, with_memory_limit};
 use annulus_store::config::Limits;
@@ -116,7 +116,9 @@ async fn use_hints_among_corrupt_entries(rng: &mut FuzzRng) {
         Hints::open(Table::new(Reader::new(engine, cache_bytes).unwrap(), committer, overlay), &limits).unwrap();
     // Read each target's hints from the start (no cursor). One page of results is large enough for all of them.
     let hints_max = 100;
-    let page = |target| (target, futures::executor::block_on(hints.page(target, None, hints_max)).unwrap());
+    let guard = Arc::new(GracePeriod::default()).enter();
+    let page =
+        |target| (target, futures::executor::block_on(hints.page(&guard, target, None, hints_max)).unwrap());
     let pages: Vec<_> = hints.targets().into_iter().map(page).collect();
     assert!(pages.iter().all(|(_, page)| page.next.is_none()));
     let pages =

@@ -8,6 +8,7 @@
 //! Optional hints may use half of the limit, which leaves the other half for the writes that depend on hints after a second failure.
 
 use crate::replica::error::ReplicaError;
+use crate::replica::grace_period::OperationGuard;
 use crate::replica::storage_key::{split_storage_key, storage_key, token_and_key};
 use crate::replica::table::{Prefetch, Table};
 use crate::storage::{Engine, EngineError, Keyspace, ScanRange, Submitted};
@@ -223,12 +224,14 @@ impl Hints {
         self.counters.targets.lock().keys().copied().collect()
     }
 
-    /// Returns one page of the hints for a member, starting after a [cursor](HintPage::next).
+    /// Returns one page of the hints for a member, starting after a [cursor](HintPage::next). Hold the guard until they are
+    /// delivered.
     ///
     /// # Errors
     /// Fails if the engine cannot be read.
     pub async fn page(
         &self,
+        _: &OperationGuard,
         target: Uuid,
         after: Option<Bytes>,
         items_max: usize,

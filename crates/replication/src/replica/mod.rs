@@ -35,6 +35,7 @@ mod grace_period;
 mod hints;
 mod leases;
 mod leftovers;
+mod local_write;
 pub mod maintenance;
 mod observers;
 mod pause;
@@ -46,13 +47,13 @@ mod time;
 mod timestamps;
 
 pub use acceptor::Acceptor;
-pub(crate) use data::Origin;
 pub use data::{CoordinatedWrite, LocalRead, ObjectStore, OnTransactionalKey};
-pub use error::ReplicaError;
-pub use flush::Flushes;
+pub use error::{ReplicaError, durable};
+pub use flush::{FlushVersion, Flushes};
 pub use grace_period::{GracePeriod, OperationGuard};
 pub use hints::{HintPage, Hints, StoredHint};
-pub use leases::{HolderState, LeaseStatus, NodeId, READ_LEASE_TERM, ReadLeases, Unreplicated, UnreplicatedWrite};
+pub use leases::{HolderState, LeaseStatus, NodeId, READ_LEASE_TERM, ReadLeases, Unreplicated};
+pub use local_write::LocalWrite;
 pub use observers::{ChangeTracker, ChangedKeys, LastReads, Observers, QueuePosition, WaitQueueTable};
 pub use pause::Pauses;
 pub use read::ReadPermit;
@@ -71,8 +72,7 @@ pub use timestamps::Timestamper;
 use crate::clock::SystemClock;
 use crate::fault_injection;
 use crate::ring_state::RingState;
-use crate::storage::{ActorIds, Committer, Engine, EngineError, Mutation, Pacer, Reader, Submitted};
-use annulus_store::Write;
+use crate::storage::{ActorIds, Committer, Engine, EngineError, Mutation, Pacer, Reader};
 use annulus_store::config::Limits;
 use annulus_store::database::Database;
 use bytes::Bytes;
@@ -82,7 +82,6 @@ use dynamo::anti_entropy::leaf;
 use dynamo::hlc::Hlc;
 use dynamo::object::Object;
 use dynamo::ring::DATA_LEVEL_CLAIMS;
-use dynamo::timestamping::TimestampMode;
 use dynamo::token::{SLOTS, Token, slot_tokens};
 use flush::stored_flush_times;
 use std::sync::Arc;
@@ -299,23 +298,6 @@ impl Replica {
         let object =
             Object::decode(self.data.local_read().object(token, key, placement_epoch).ok()?.value).ok()?;
         object.max_timestamp().filter(|&newest| was_ahead(newest))
-    }
-
-    /// See [`ObjectStore::coordinate`].
-    ///
-    /// # Errors
-    /// [`ReplicaError`]. Nothing is stored in that case.
-    pub async fn coordinate(
-        &self,
-        token: Token,
-        key: &[u8],
-        write: &Write,
-        placement_epoch: u64,
-        on_transactional: OnTransactionalKey,
-        mode: TimestampMode,
-    ) -> Result<(CoordinatedWrite, Submitted), ReplicaError> {
-        let undecided = || self.acceptor.undecided_timestamp(token, key);
-        self.data.coordinate((token, key), write, placement_epoch, on_transactional, mode, undecided).await
     }
 
     /// Called by [`RingState::install`] for a new ring. Applies the ring's data level, and blocks until every change that was

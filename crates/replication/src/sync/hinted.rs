@@ -12,11 +12,12 @@ mod backoff;
 
 use super::pull::Puller;
 use crate::fault_injection;
-use crate::replica::{ReplicaError, StoredHint};
+use crate::replica::{ReplicaError, StoredHint, durable};
 use crate::ring_state::InstalledRing;
 use crate::storage::StorageError;
 use annulus_proto::uuid_bytes;
-use annulus_proto::v1::{Hint, failure, reply, request::Operation};
+use annulus_proto::v1::request::Operation;
+use annulus_proto::v1::{Hint, failure, reply};
 use backoff::{Backoff, DeliveryConditions, PassOutcome};
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
@@ -142,8 +143,8 @@ impl HintedHandoff {
         outcome: &mut PassOutcome,
     ) -> (u64, Option<Bytes>) {
         // Garbage collection of tombstones waits for this guard. Otherwise a hint in transit could resurrect a deleted value.
-        let _guard = self.puller.replica.grace_period_guard();
-        let page = match self.puller.replica.hints.page(target, after, PAGE_HINTS_MAX).await {
+        let guard = self.puller.replica.grace_period_guard();
+        let page = match self.puller.replica.hints.page(&guard, target, after, PAGE_HINTS_MAX).await {
             Ok(page) => page,
             Err(error) => {
                 tracing::warn!(%error, "cannot read hints");
@@ -236,7 +237,12 @@ impl HintedHandoff {
         // The version of the key's preference lists, which the receiver compares with its own.
         let (placement_epoch, object) = (installed.view.placement_epoch(hint.token), hint.object.clone());
         if installed.me == Some(receiver) {
-            return self.store_locally(hint, placement_epoch, is_refused).await.map_err(|error| match error {
+            let data = &self.puller.replica.data;
+            let merged = match is_refused {
+                true => data.merge_refused_hint(hint.token, &hint.key, object, placement_epoch).await,
+                false => data.merge_under_callers_guard(hint.token, &hint.key, object, placement_epoch).await,
+            };
+            return durable(merged).await.map_err(|error| match error {
                 ReplicaError::Storage(StorageError::DiskFull { .. }) => Refusal::DiskFull,
                 _ => Refusal::Other,
             });
@@ -255,22 +261,6 @@ impl HintedHandoff {
                 Err(Refusal::DiskFull)
             }
             _ => Err(Refusal::Other),
-        }
-    }
-
-    async fn store_locally(
-        &self,
-        hint: &StoredHint,
-        placement_epoch: u64,
-        is_refused: bool,
-    ) -> Result<(), ReplicaError> {
-        let (replica, object) = (&self.puller.replica, hint.object.clone());
-        if !is_refused {
-            return replica.data.store(hint.token, &hint.key, object, placement_epoch).await;
-        }
-        match replica.data.merge_refused_hint(hint.token, &hint.key, object, placement_epoch).await? {
-            Some(durable) => Ok(durable.await?),
-            None => Ok(()),
         }
     }
 }

@@ -15,7 +15,7 @@ use super::span::Span;
 use super::takers::Takers;
 use crate::fault_injection;
 use crate::peers::{CallError, Peers, call};
-use crate::replica::{Origin, Replica, ReplicaError, token_and_key};
+use crate::replica::{OperationGuard, Replica, ReplicaError, token_and_key};
 use crate::ring_state::RingState;
 use crate::storage::{EngineError, Purpose, StorageError};
 use annulus_proto::uuid_bytes;
@@ -368,12 +368,12 @@ impl<'a> Session<'a> {
             };
             // The guard delays the garbage collection of tombstones until the page is merged. Otherwise an old value in the page
             // could resurrect a deleted key.
-            let _guard = self.puller.replica.grace_period_guard();
+            let guard = self.puller.replica.grace_period_guard();
             let reply = match call(CALL_TIMEOUT, self.client.pull(request)).await {
                 Err(CallError::Status(status)) if status.code() == THROTTLED => continue,
                 reply => reply?,
             };
-            let pulled = pacer.run(self.merge(reply.packed, reply.checksum, permit)).await?;
+            let pulled = pacer.run(self.merge(&guard, reply.packed, reply.checksum, permit)).await?;
             limiter.consume(pulled.bytes);
             on_page(pulled);
             // `reply.after` is the cursor for the next page. It is empty on the last page.
@@ -393,6 +393,7 @@ impl<'a> Session<'a> {
     /// Merges a page. `permit` is held until the page is durable.
     async fn merge(
         &mut self,
+        guard: &OperationGuard,
         packed: Bytes,
         checksum: u32,
         permit: Option<OwnedSemaphorePermit>,
@@ -409,7 +410,7 @@ impl<'a> Session<'a> {
             let token = self.view.token(&key);
             let merged = match replica
                 .data
-                .merge_from(Origin::Pull(self.purpose), token, &key, object, self.view.placement_epoch(token))
+                .merge_pulled(guard, self.purpose, token, &key, object, self.view.placement_epoch(token))
                 .await
             {
                 Err(ReplicaError::Storage(full @ StorageError::DiskFull { .. }))

@@ -18,7 +18,7 @@ use super::run::{ReadFrom, Run};
 use super::{Body, Transactions, extra_timeout, uncertain};
 use crate::fault_injection;
 use crate::quorum::attempt::AttemptError;
-use crate::replica::ReplicaError;
+use crate::replica::{FlushVersion, ReplicaError};
 use crate::storage::Work;
 use annulus_proto::v1::attempt::Outcome;
 use annulus_store::{Objects, ProgramOutcome, RequestError, Snapshot, read_set_too_large, reads_too_slow};
@@ -104,8 +104,7 @@ impl Transactions {
             }
         }
         // Wait for any `FLUSHDB` in progress on these keys, because it would force the batch to run again.
-        self.quorum.replica.flushes.announced.wait(batch.keys()).await;
-        let flush_version = self.quorum.replica.flushes.version();
+        let flush_version = self.quorum.replica.flushes.wait_for_announced(batch.keys()).await;
         let run = match self.compute_writes(&mut leader, batch, locks).await {
             Err(blocked @ BallotError::Blocked(_)) => {
                 leader.keep_ballot();
@@ -121,15 +120,14 @@ impl Transactions {
     }
 
     /// Has the other slots store their intents, and then decides the batch's writes in the home slot. Any error ends the ballot.
-    /// That aborts the intents, because they can commit only in this ballot. `flush_version` is the value of
-    /// `Replica::flush_version` before the batch read its keys.
+    /// That aborts the intents, because they can commit only in this ballot.
     async fn commit(
         &self,
         leader: Leader<'_>,
         batch: &mut Batch,
         locks: &mut Locks<'_>,
         mut run: Run,
-        flush_version: u64,
+        flush_version: FlushVersion,
     ) -> Result<Vec<Reply>, BallotError> {
         let (ballot, required_acks) = (leader.ballot(), batch.requests[0].transaction.required_acks);
         // A batch that stores only receipts has already confirmed its reads, and needs no intents.
@@ -235,7 +233,8 @@ impl Transactions {
         locks: &mut Locks<'_>,
         from: ReadFrom,
     ) -> Result<Run, BallotError> {
-        let (wall, mark) = (&self.quorum.replica.clock.wall, self.quorum.replica.clock.wall.mark());
+        let wall = &self.quorum.replica.clock.wall;
+        let corrections = wall.corrections();
         let mut run = Run::new(self.quorum.replica.clone(), locks.home(), from);
         locks.read_bytes = 0;
         // Unlike `collect`, this does not first sort the keys in a vector.
@@ -243,7 +242,7 @@ impl Transactions {
         keys.extend(batch.keys().cloned());
         run.read(leader, locks, keys).await?;
         // After a suspension, it is the connections for these reads that put the time in doubt.
-        if wall.was_wrong(mark).await {
+        if wall.was_wrong(corrections).await {
             return Err(AttemptError::Retry.into());
         }
         let started = Instant::now();

@@ -9,7 +9,7 @@
 
 use crate::fault_injection;
 use crate::quorum::codec::decode_object;
-use crate::replica::{Replica, ReplicaError};
+use crate::replica::{FlushVersion, Replica, ReplicaError};
 use annulus_store::database::Database;
 use annulus_store::hidden_keys::is_transfer_mark;
 use annulus_store::{Objects, PageKey, READ_SET_BYTES_MAX};
@@ -81,11 +81,11 @@ impl WorkingCopies {
         self.objects.lock().extend(visible);
     }
 
-    /// Whether a database that the batch depends on has been flushed since [`Replica::flush_version`] returned `version`.
-    pub(super) fn is_flushed_since(&self, version: u64) -> bool {
+    /// Whether a database that the batch depends on has been flushed since `version`.
+    pub(super) fn is_flushed_since(&self, version: FlushVersion) -> bool {
         let (objects, other_databases) = (self.objects.lock(), self.other_databases.lock());
         let mut databases = objects.keys().map(|key| Database::of_key(key)).chain(other_databases.iter().copied());
-        databases.any(|database| self.replica.flushes.last_flush_version(database) > version)
+        databases.any(|database| self.replica.flushes.has_flushed_since(version, Some(database)))
     }
 
     /// Whether a key that plain writes can change during the batch expires in this period.

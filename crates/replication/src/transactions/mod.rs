@@ -197,11 +197,12 @@ impl Transactions {
         let time_limit = transaction.timeout_max(&self.quorum);
         let deadline = Instant::now() + time_limit;
         transaction.delivery.deadline = Some(deadline);
-        let (wall, mark) = (&self.quorum.replica.clock.wall, self.quorum.replica.clock.wall.mark());
+        let wall = &self.quorum.replica.clock.wall;
+        let corrections = wall.corrections();
         let attempts = self.quorum.retry_on_new_ring(|| self.try_transaction(&keys, &transaction, NOT_REPEATABLE));
         let reply =
             timeout_at(deadline, attempts).await.map_err(|_| uncertain(RequestError::TimedOut(time_limit)))??;
-        if wall.was_wrong(mark).await { Err(uncertain("this node's time was wrong")) } else { Ok(reply) }
+        if wall.was_wrong(corrections).await { Err(uncertain("this node's time was wrong")) } else { Ok(reply) }
     }
 
     /// Makes one attempt on the slot's leader. `repeatable` is set if the transaction executes a plain write, which is safe to

@@ -23,7 +23,7 @@ use crate::peers::Caller;
 use crate::quorum::attempt::AttemptError;
 use crate::quorum::codec::{decode_error, decode_object, encode_object};
 use crate::quorum::forward::failure_code;
-use crate::replica::{NodeId, Replica, ReplicaError};
+use crate::replica::{FlushVersion, NodeId, Replica, ReplicaError};
 use annulus_proto::v1::attempt::{Lock, Outcome, Prepare, Step};
 use annulus_proto::v1::attempt_reply::slot::{Found, Objects};
 use annulus_proto::v1::{Attempt, AttemptReply, Failure, KeyObject, attempt_reply};
@@ -95,8 +95,8 @@ struct HeldSlot<'a> {
 /// Objects that were sent to the home node without a quorum read.
 struct LocalCopies {
     objects: BTreeMap<Bytes, Bytes>,
-    /// The value of `Replica::flush_version` before they were read.
-    flush_version: u64,
+    /// From before they were read.
+    flush_version: FlushVersion,
 }
 
 impl Transactions {
@@ -390,7 +390,7 @@ impl HeldSlot<'_> {
         leader.keep_ballot();
         // A flush hides objects without changing them. This node may have learned of it only from the quorum, after the home node
         // has made its own check.
-        let is_flushed = transactions.quorum.replica.flushes.version() != copies.flush_version;
+        let is_flushed = transactions.quorum.replica.flushes.has_flushed_since(copies.flush_version, None);
         let mut result = if is_flushed { Err(BallotError::Flushed) } else { Ok(()) };
         for (key, object) in found {
             let copy = copies.objects.get(&key).cloned().unwrap_or_default();
@@ -398,7 +398,12 @@ impl HeldSlot<'_> {
                 result = Err(BallotError::CopiesDiffer);
                 // Without read repair, a stale key that transactions only read would fail every first attempt.
                 let (token, epoch) = (self.placement.installed.view.token(&key), self.placement.placement_epoch);
-                let _ = transactions.quorum.replica.data.merge(token, &key, object.encode(), epoch).await;
+                let _ = transactions
+                    .quorum
+                    .replica
+                    .data
+                    .merge_under_callers_guard(token, &key, object.encode(), epoch)
+                    .await;
             }
         }
         result
@@ -437,8 +442,7 @@ impl HeldSlot<'_> {
 impl LocalCopies {
     async fn read(replica: &Replica, keys: Vec<Bytes>) -> Result<Self, ReplicaError> {
         // A flush that is in progress would fail the verification.
-        replica.flushes.announced.wait(keys.iter()).await;
-        let flush_version = replica.flushes.version();
+        let flush_version = replica.flushes.wait_for_announced(keys.iter()).await;
         let objects =
             keys.into_iter().map(|key| replica.data.local_copy(&key).map(|copy| (key, copy.item.object)));
         Ok(Self { objects: objects.collect::<Result<_, _>>()?, flush_version })

@@ -70,7 +70,7 @@ impl Run {
         keys: BTreeSet<Bytes>,
     ) -> Result<(), BallotError> {
         let (replica, home) = (self.copies.replica.clone(), self.copies.home);
-        replica.flushes.announced.wait(keys.iter()).await;
+        replica.flushes.wait_for_announced(keys.iter()).await;
         // `locks` may still hold locks from an earlier run of the batch. The commit record is then needed even if all keys are in
         // the home slot.
         if locks.is_empty() && keys.iter().all(|key| slot(key) == home) {

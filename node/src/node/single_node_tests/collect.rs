@@ -9,11 +9,13 @@ use super::in_flight::with_gated_peers;
 use super::{NodeParts, TIMEOUT, TestNode, object};
 use crate::config::Limits;
 use annulus_proto::uuid_bytes;
-use annulus_proto::v1::{CollectRequest, DeadObject, SignedRing, collect_request::Stage};
+use annulus_proto::v1::collect_request::Stage;
+use annulus_proto::v1::{CollectRequest, DeadObject, SignedRing};
 use annulus_redis::collections::PageKey;
 use annulus_redis::database::Database;
 use annulus_redis::store::commit_record;
 use annulus_replication::net;
+use annulus_replication::replica::durable;
 use bytes::Bytes;
 use dynamo::object::{Actor, Context, Object};
 use dynamo::preference::MemberIndex;
@@ -34,13 +36,11 @@ async fn is_pruning_blocked_by(undecided: &[&'static str]) -> bool {
     let node = TestNode::start(net::tcp_connector()).await;
     let replica = &node.parts.replica;
     let (key, stored_object) = ("key", object(&["1", "2", "3"]));
-    let stored = replica.data.merge(
-        node.view.token(key.as_bytes()),
-        key.as_bytes(),
-        stored_object.clone(),
-        node.view.epoch(),
-    );
-    stored.await.unwrap().unwrap().await.unwrap();
+    let stored = replica
+        .data
+        .merge(node.view.token(key.as_bytes()), key.as_bytes(), stored_object.clone(), node.view.epoch())
+        .await;
+    stored.unwrap().unwrap().await.unwrap();
     let ballot_counter = 9;
     node.accept_object(&[key], ballot_counter, object(undecided)).await;
     let entries = overwritten_entries(stored_object);
@@ -82,9 +82,19 @@ async fn commit_record_is_not_pruned_while_an_intent_refers_to_its_ballot() {
     let node = TestNode::start(net::tcp_connector()).await;
     let (home, intent_slot) = (7, 8);
     let (key, stored_object) = (commit_record(home), object(&["1", "2", "3"]));
-    let stored =
-        node.parts.replica.data.merge(node.view.token(&key), &key, stored_object.clone(), node.view.epoch());
-    stored.await.unwrap().unwrap().await.unwrap();
+    let stored = node
+        .parts
+        .replica
+        .data
+        .merge(
+            &node.parts.replica.grace_period_guard(),
+            node.view.token(&key),
+            &key,
+            stored_object.clone(),
+            node.view.epoch(),
+        )
+        .await;
+    stored.unwrap().unwrap().await.unwrap();
     let entries = overwritten_entries(stored_object);
     let (entry_actor, counter) = entries.iter().next().unwrap();
     // An actor is the writer that a version vector entry belongs to. Each ballot has one. The IDs 9 and 99 are arbitrary.
@@ -125,8 +135,13 @@ async fn finds_transfer(node: &TestNode, is_wanted_leader: impl Fn(MemberIndex) 
     let collector = &node.parts.collector;
     // While this lock is held, the storage engine cannot commit.
     let commits_blocked = node.engine.commits.lock();
-    let stored = node.parts.replica.data.merge(view.token(&record), &record, object(&["note"]), view.epoch());
-    let stored = stored.now_or_never().unwrap().unwrap().unwrap();
+    let stored = node
+        .parts
+        .replica
+        .data
+        .merge(view.token(&record), &record, object(&["note"]), view.epoch())
+        .now_or_never();
+    let stored = stored.unwrap().unwrap().unwrap();
     let collecting = tokio::spawn(collector.clone().run());
     // Wait for the collector to start a pass. The replica's in-memory counters already include the record, but the disk does not.
     std::thread::sleep(2 * Limits::default().gc_interval);
@@ -166,7 +181,20 @@ async fn unused_pages_are_found_after_their_partition_has_moved() {
     let NodeParts { replica, collector, ring, .. } = &*node.parts;
     let (led_slot, collection_id) = (slot(node.led_key().as_bytes()), 7);
     let page = PageKey { slot: led_slot, collection_id, number: 1 }.stored_key();
-    replica.data.store(node.view.token(&page), &page, object(&["page"]), node.view.epoch()).await.unwrap();
+    durable(
+        replica
+            .data
+            .merge(
+                &replica.grace_period_guard(),
+                node.view.token(&page),
+                &page,
+                object(&["page"]),
+                node.view.epoch(),
+            )
+            .await,
+    )
+    .await
+    .unwrap();
     let collecting = tokio::spawn(collector.clone().run());
     let mut moved = node.view.ring().clone();
     // The collector detects a move by comparing the ring with the ring of its previous pass. Raising the epoch of a partition's

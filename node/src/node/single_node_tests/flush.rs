@@ -137,7 +137,7 @@ async fn flush_without_a_quorum_hides_no_keys_and_blocks_no_transactions() {
     node.dispatcher.flush(ALL_DATABASES).await.unwrap_err();
     let (replica, keys) = (&node.parts.replica, [Bytes::from_static(b"key")]);
     assert_eq!(replica.flushes.version(), 0);
-    assert!(replica.flushes.announced.wait(keys.iter()).now_or_never().is_some());
+    assert!(replica.flushes.wait_for_announced(keys.iter()).now_or_never().is_some());
 }
 
 /// A node can miss the announcement, for example in a restart. It must not acknowledge the flush, because it may have served reads

@@ -134,7 +134,11 @@ pub(super) async fn with_hello(hello: Hello, responder: Responder) -> TestNode {
 pub(super) async fn connect_to_peers(node: TestNode) -> TestNode {
     let parts = &node.parts;
     let (key, epoch) = (b"key", node.view.epoch());
-    let stored = parts.replica.data.merge(node.view.token(key), key, object(&["value"]), epoch).await;
+    let stored = parts
+        .replica
+        .data
+        .merge(&parts.replica.grace_period_guard(), node.view.token(key), key, object(&["value"]), epoch)
+        .await;
     // The merge must succeed and change the key. Wait for its commit.
     stored.unwrap().unwrap().await.unwrap();
     tokio::spawn(parts.peers.clone().follow_ring());

@@ -87,17 +87,9 @@ async fn plain_write_does_not_miss_a_value_that_is_rolled_back_meanwhile() {
 async fn plain_write_wins_over_a_batch_that_is_decided_later() {
     let (node, key, decided) = start_with_undecided_batch(30_000).await;
     let (token, epoch) = (node.view.token(key.as_bytes()), node.view.epoch());
-    let written = node
-        .parts
-        .replica
-        .coordinate(
-            token,
-            key.as_bytes(),
-            &new_value(),
-            epoch,
-            OnTransactionalKey::Overwrite,
-            TimestampMode::default(),
-        )
+    let (_guard, local) = node.parts.replica.begin_write(token);
+    let written = local
+        .coordinate(key.as_bytes(), &new_value(), epoch, OnTransactionalKey::Overwrite, TimestampMode::default())
         .await;
     let (_, durable) = written.unwrap();
     durable.await.unwrap();
@@ -111,11 +103,9 @@ async fn plain_write_succeeds_despite_a_proposal_with_an_empty_object() {
     let node = TestNode::start(net::tcp_connector()).await;
     node.accept_object(&["a"], BALLOT, Bytes::new()).await;
     let (token, epoch) = (node.view.token(b"a"), node.view.epoch());
-    let written = node
-        .parts
-        .replica
-        .coordinate(token, b"a", &new_value(), epoch, OnTransactionalKey::Overwrite, TimestampMode::default())
-        .await;
+    let (_guard, local) = node.parts.replica.begin_write(token);
+    let written =
+        local.coordinate(b"a", &new_value(), epoch, OnTransactionalKey::Overwrite, TimestampMode::default()).await;
     let (_, durable) = written.unwrap();
     durable.await.unwrap();
 }

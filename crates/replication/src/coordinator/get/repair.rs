@@ -97,8 +97,7 @@ impl QuorumRead {
         if self.installed.me == Some(member) {
             let replica = self.quorum.replica.clone();
             tokio::spawn(async move {
-                let _ = replica.data.merge(token, &key, merged, placement_epoch).await;
-                drop(guard);
+                let _ = replica.data.merge(&guard, token, &key, merged, placement_epoch).await;
             });
         } else if let Some(peer) = self.quorum.peers.by_index(member) {
             // Ignore errors: anti-entropy repairs a replica that is unreachable now. `placement_epoch` lets the replica reject the

@@ -65,10 +65,11 @@ impl QuorumClient {
             return Handled::Done(invalid_request(error));
         }
         let token = installed.view.token(key);
-        let durable = match self.replica.data.merge(token, key, item.object, placement_epoch).await {
-            Ok(durable) => durable,
-            Err(error) => return Handled::Done(self.error_reply(error)),
-        };
+        let durable =
+            match self.replica.data.merge_under_callers_guard(token, key, item.object, placement_epoch).await {
+                Ok(durable) => durable,
+                Err(error) => return Handled::Done(self.error_reply(error)),
+            };
         // The key may have a value from a clock that was ahead. Report that value's timestamp, so that the coordinator can retry
         // with a later timestamp.
         let Hlc(future_timestamp) = self.replica.future_timestamp(token, key, placement_epoch).unwrap_or_default();

@@ -3,6 +3,7 @@
 
 use super::{Event, Replication, State};
 use crate::peers::{Outage, PeerResult};
+use crate::replica::durable;
 use annulus_proto::uuid_bytes;
 use annulus_proto::v1::request::Operation;
 use annulus_proto::v1::{Hint, reply};
@@ -100,11 +101,8 @@ impl Replication {
             (self.quorum.replica.clone(), as_fallback.is_none() || !state.tally.needs_hints());
         let (token, key, object) = (self.token, self.key.clone(), self.object.clone());
         self.spawn(state, async move {
-            let is_stored = match replica.hints.store(incarnation, token, &key, object, is_optional).await {
-                Ok(Some(durable)) => durable.await.is_ok(),
-                Ok(None) => true,
-                Err(_) => false,
-            };
+            let is_stored =
+                durable(replica.hints.store(incarnation, token, &key, object, is_optional).await).await.is_ok();
             match (is_stored, as_fallback) {
                 (true, Some(fallback)) => Event::HintStored { target, fallback },
                 (false, Some(fallback)) => Event::HintFailed { target, fallback, is_optional, is_refused: true },

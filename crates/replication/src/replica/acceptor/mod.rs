@@ -111,7 +111,7 @@ impl Acceptor {
             }
             Message::Read { ballot, decided, keys } => {
                 // Wait for any `FLUSHDB` that is in progress on these keys.
-                self.flushes.announced.wait(keys.iter().map(key_of)).await;
+                self.flushes.wait_for_announced(keys.iter().map(key_of)).await;
                 // `decided` is the last batch that the leader knows to be decided. Apply it first, so that the reads see its writes.
                 if let Some(id) = decided.filter(|_| self.records.may_be_undecided(slot)) {
                     self.apply(slot, id, Items::new()).await?;
@@ -134,7 +134,7 @@ impl Acceptor {
             }
             Message::Accept(proposal) => self.accept(slot, proposal, Conditions::default(), placement_epoch).await,
             Message::AcceptIfCopiesMatch(mut proposal, keys) => {
-                self.flushes.announced.wait(keys.iter().map(key_of)).await;
+                self.flushes.wait_for_announced(keys.iter().map(key_of)).await;
                 let needs_previous_batch = clear_if_omitted(&mut proposal.previous_writes);
                 // Apply the previous batch first, because the leader's hashes include its writes.
                 let previous_writes = proposal.previous_writes.iter().filter(|item| !item.object.is_empty());

@@ -4,6 +4,7 @@ use super::ObjectStore;
 use super::write::new_value;
 use crate::fault_injection;
 use crate::replica::error::ReplicaError;
+use crate::replica::grace_period::OperationGuard;
 use crate::replica::storage_key::{temporary_key, token_and_key};
 use crate::replica::table::{NewValue, RecordChange, Table};
 use crate::storage::{Purpose, Reservation, Submitted};
@@ -18,13 +19,11 @@ use smallvec::SmallVec;
 /// How long after the repair of a page its slot is scanned for unused pages. One scan then covers many repairs.
 const REPAIRED_PAGE_SCAN_DELAY_MS: u64 = 5_000;
 
-/// How another replica's object has reached this node.
+/// How another replica's object has reached this node. The purpose determines whether a full disk accepts it, except that a deleted,
+/// expired or flushed object always counts as a deletion.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Origin {
-    /// In a request of its own. The purpose determines whether a full disk accepts it.
+enum Origin {
     Request(Purpose),
-    /// In a page of many objects. They share commits, and do not displace the objects that clients use from the cache. The purpose
-    /// determines whether a full disk accepts them. A deleted, expired or flushed object always counts as a deletion.
     Pull(Purpose),
 }
 
@@ -32,9 +31,24 @@ impl ObjectStore {
     /// Merges another replica's object into the local copy. Returns a future that resolves when the result is durable, or `None`
     /// if `incoming` contains nothing new.
     ///
+    /// The guard must have been taken before `incoming` was read. Otherwise the object could resurrect a key whose tombstone has been
+    /// collected since.
+    ///
     /// # Errors
     /// [`ReplicaError`]. Nothing is stored in that case.
-    pub async fn merge(
+    pub fn merge(
+        &self,
+        _: &OperationGuard,
+        token: Token,
+        key: &[u8],
+        incoming: Bytes,
+        placement_epoch: u64,
+    ) -> impl Future<Output = Result<Option<Submitted>, ReplicaError>> {
+        self.merge_under_callers_guard(token, key, incoming, placement_epoch)
+    }
+
+    /// Like [`Self::merge`], within a peer's request, a two-phase commit or the delivery of hints. Each holds a guard throughout.
+    pub(crate) async fn merge_under_callers_guard(
         &self,
         token: Token,
         key: &[u8],
@@ -45,24 +59,21 @@ impl ObjectStore {
         self.merge_from(Origin::Request(Purpose::NewData), token, key, incoming, placement_epoch).await
     }
 
-    /// Merges another replica's object into the local copy, and waits until the result is durable.
-    ///
-    /// # Errors
-    /// [`ReplicaError`]. After a disk failure, the object may have been stored.
-    pub async fn store(
+    /// Like [`Self::merge`], for one of the many objects in a page, whose keys the caller must [prefetch](Self::prefetch). They share
+    /// commits, and do not displace the objects that clients use from the cache.
+    pub(crate) fn merge_pulled(
         &self,
+        _: &OperationGuard,
+        purpose: Purpose,
         token: Token,
         key: &[u8],
         incoming: Bytes,
         placement_epoch: u64,
-    ) -> Result<(), ReplicaError> {
-        match self.merge(token, key, incoming, placement_epoch).await? {
-            Some(durable) => Ok(durable.await?),
-            None => Ok(()),
-        }
+    ) -> impl Future<Output = Result<Option<Submitted>, ReplicaError>> {
+        self.merge_from(Origin::Pull(purpose), token, key, incoming, placement_epoch)
     }
 
-    /// Like [`Self::merge`], for a hint that a full disk has refused. It may use a part of the reserve, and an object that this node
+    /// Like [`Self::merge_under_callers_guard`], for a hint that a full disk has refused. It may use a part of the reserve, and an object that this node
     /// already has needs no space.
     ///
     /// # Errors
@@ -82,11 +93,7 @@ impl ObjectStore {
         self.merge_from(Origin::Request(purpose), token, key, incoming, placement_epoch).await
     }
 
-    /// Like [`Self::merge`], for any origin. The caller must [prefetch](Self::prefetch) the key.
-    ///
-    /// # Errors
-    /// [`ReplicaError`]. Nothing is stored in that case.
-    pub(crate) async fn merge_from(
+    async fn merge_from(
         &self,
         origin: Origin,
         token: Token,

@@ -11,7 +11,6 @@ mod reindex;
 mod removal;
 mod write;
 
-pub(crate) use merge::Origin;
 pub use read::LocalRead;
 pub use write::{CoordinatedWrite, OnTransactionalKey};
 

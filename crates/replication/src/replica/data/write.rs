@@ -42,17 +42,8 @@ pub enum OnTransactionalKey {
 }
 
 impl ObjectStore {
-    /// Coordinates a client's write on a replica of the key: assigns a dot, discards the values that the write replaces, and
-    /// queues the result. The [`Submitted`] resolves when the local copy is durable.
-    ///
-    /// `mode` says how the write gets its timestamp. With `Within`, this node assigns one. A `Proposed` timestamp is rejected if the key
-    /// has a later value. A write with a `Final` timestamp is instead *superseded* by a later value: the object is stored again
-    /// unchanged, because a quorum must have that later value before the write is acknowledged.
-    ///
-    /// `undecided_timestamp` returns the newest timestamp that an undecided batch writes to the key.
-    ///
-    /// # Errors
-    /// [`ReplicaError`]. Nothing is stored in that case.
+    /// Stores a client's write. Only `LocalWrite::coordinate` calls this, and describes it. `undecided_timestamp` returns the newest
+    /// timestamp that an undecided batch writes to the key.
     pub(in crate::replica) async fn coordinate(
         &self,
         (token, key): (Token, &[u8]),

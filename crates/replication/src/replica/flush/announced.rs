@@ -48,10 +48,8 @@ impl AnnouncedFlushes {
         at.and_then(|at| announced.remove(at)).inspect(|announcement| announcement.ended.cancel()).is_some()
     }
 
-    /// Waits for the flushes announced so far that affect any of these keys. Call it after choosing the transaction's timestamp
-    /// from this node's clock, and before reading the keys. Any flush that is announced later then gets a flush time after that
-    /// timestamp.
-    pub async fn wait<'a>(&self, keys: impl Iterator<Item = &'a Bytes> + Clone) {
+    /// Waits for the flushes announced so far that affect any of these keys.
+    pub(super) async fn wait<'a>(&self, keys: impl Iterator<Item = &'a Bytes> + Clone) {
         if fault_injection::is_enabled("transaction-ignores-announced-flush") {
             return;
         }

@@ -26,6 +26,10 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::SeqCst;
 
+/// The state of the flushes before a transaction reads its keys. Only [`Flushes::wait_for_announced`] provides it.
+#[derive(Clone, Copy)]
+pub struct FlushVersion(u64);
+
 /// The flush times of all databases.
 pub struct Flushes {
     /// The flush time of each database, or zero if it was never flushed.
@@ -127,11 +131,22 @@ impl Flushes {
         self.version.load(SeqCst)
     }
 
-    /// Returns the value of [`Self::version`] at a database's last flush. A transaction records
-    /// that version before it reads a key, and must reread the key if the result here exceeds the recorded version.
+    /// Returns the value of [`Self::version`] at a database's last flush.
     #[must_use]
     pub fn last_flush_version(&self, database: Database) -> u64 {
         self.last_flush_versions.get(usize::from(database.number())).map_or(0, |version| version.load(SeqCst))
+    }
+
+    /// Waits for the flushes announced so far that affect any of these keys. Call it after choosing the transaction's timestamp from
+    /// this node's clock, and before reading the keys. Any flush that is announced later then gets a flush time after that timestamp.
+    pub async fn wait_for_announced<'a>(&self, keys: impl Iterator<Item = &'a Bytes> + Clone) -> FlushVersion {
+        self.announced.wait(keys).await;
+        FlushVersion(self.version())
+    }
+
+    /// Whether a database, or any database for `None`, has been flushed since `before`. What was read from it must then be read again.
+    pub(crate) fn has_flushed_since(&self, before: FlushVersion, database: Option<Database>) -> bool {
+        database.map_or_else(|| self.version(), |database| self.last_flush_version(database)) > before.0
     }
 
     /// Hides all values written up to `until`, which has one flush time for each database, and waits until the times are durable.

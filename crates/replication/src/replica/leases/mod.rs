@@ -21,7 +21,7 @@
 
 mod unreplicated;
 
-pub use unreplicated::{Unreplicated, UnreplicatedWrite};
+pub use unreplicated::Unreplicated;
 
 use crate::fault_injection;
 use crate::storage::RollbackMark;
