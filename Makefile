@@ -19,7 +19,7 @@ export ANNULUS_PROGRAMS_BUILT := 1
 
 # Using Clippy as the compiler lets lint and tests share one build. It skips some optimisations, so binaries for users and
 # benchmarks are compiled by rustc.
-TESTS := test test-system test-all ci check lint features rustdoc unit unit-system unit-long documentation page reference sim sim-short soak planted faults faults-short faults-planted sick outage linearizability linearizability-short upgrade life e2e e2e-short demo-check compat fuzz crds bench-short release-check provider archive versions upgrade-chart arm64 keep-release
+TESTS := test test-system test-all ci check lint plant planted-check rustdoc unit unit-system unit-long documentation page reference sim sim-short soak planted faults faults-short faults-planted sick outage linearizability linearizability-short upgrade life e2e e2e-short demo-check compat fuzz crds bench-short release-check provider archive versions upgrade-chart arm64 keep-release
 $(TESTS): export RUSTC_WORKSPACE_WRAPPER := $(CURDIR)/tests/rustc.sh
 # CI builds once, so it needs no incremental compilation. Fewer codegen units mean less work, but
 # also less parallelism on more than two CPUs.
@@ -80,7 +80,7 @@ test: ## Tests that need no root: format, clippy, unit, property and process tes
 	SEEDS=$(SEEDS) tests/run.sh format lint sim unit
 	@echo 'Skipped: slow tests, tests that need root, and the comparison with Redis. Run them with make test-system.'
 
-STATIC_CHECKS := scripts rustdoc features dependencies workflow-check charts-check
+STATIC_CHECKS := scripts rustdoc planted-check dependencies workflow-check charts-check
 
 .PHONY: test-system
 test-system: ## Tests that need root, and Go to build Kubernetes: scripts, large tests, real faults, linearizability, upgrade, the chart, Kubernetes
@@ -123,9 +123,9 @@ lint: ## Run Clippy
 rustdoc: ## Check the libraries for rustdoc warnings
 	RUSTDOC='$(CURDIR)/tests/rustdoc.sh' $(TEST) --quiet --doc --no-fail-fast
 
-.PHONY: features
-features: ## Compile and lint the code behind Cargo features, which the tests leave out
-	cargo check --workspace --locked --all-features -q 2>&1 | awk '{ print } /^warning/ { failed = 1 } END { exit failed }'
+.PHONY: planted-check
+planted-check: plant ## Check that the code compiles with the planted bugs
+	$(PLANTED) cargo check --workspace --locked -q --bin annulus-node
 
 DENY = "$$(tests/conda.sh cargo-deny 0.19.0)/cargo-deny" --locked check
 
@@ -223,14 +223,23 @@ soak: ## Fuzz all decoders for a fifth of MINUTES, then simulate new seeds for M
 	export FUZZ_SECONDS=$$(($(MINUTES) * 4)); $(FUZZ)
 	"$(CARGO_TARGET_DIR)/debug/annulus-sim" soak --minutes $(MINUTES) --first $(FIRST_SEED)
 
-# Keeps the binaries with planted bugs apart, but shares the crates that the feature does not affect.
-PLANTED := CARGO_BUILD_BUILD_DIR='$(CARGO_TARGET_DIR)' CARGO_TARGET_DIR='$(CARGO_TARGET_DIR)/planted'
+# Runs a command in the copy that has the planted bugs. Its own wrapper keeps its artifacts apart, and it shares the dependencies.
+PLANTED_DIR = $(abspath $(CARGO_TARGET_DIR))/planted
+PLANTED = cd '$(PLANTED_DIR)/source' && CARGO_BUILD_BUILD_DIR='$(abspath $(CARGO_TARGET_DIR))' CARGO_TARGET_DIR='$(PLANTED_DIR)' \
+	RUSTC_WORKSPACE_WRAPPER='$(PLANTED_DIR)/source/tests/rustc.sh'
+
+.PHONY: plant
+plant:
+	$(BUILD) -q --bin annulus-sim
+	'$(CARGO_TARGET_DIR)/debug/annulus-sim' plant '$(PLANTED_DIR)/source'
 
 .PHONY: planted
-planted: ## Inject known bugs one at a time, and report which checker finds each after how many seeds
+planted: plant ## Inject known bugs one at a time, and report which checker finds each after how many seeds
 	$(PLANTED) tests/sim/planted.sh
-	$(PLANTED) $(BUILD) -q --bin annulus-sim --features annulus-sim/planted
-	"$(CARGO_TARGET_DIR)/planted/debug/annulus-sim" planted
+	$(PLANTED) $(BUILD) -q --bin annulus-sim
+	'$(CARGO_TARGET_DIR)/debug/annulus-sim' digests --seeds 16 >'$(PLANTED_DIR)/digests'
+	'$(PLANTED_DIR)/debug/annulus-sim' digests --seeds 16 | diff '$(PLANTED_DIR)/digests' -
+	'$(PLANTED_DIR)/debug/annulus-sim' planted
 
 .PHONY: faults
 faults: ## Inject disk and network faults into real nodes under load: make faults ONLY="kill pause"
@@ -245,10 +254,10 @@ faults-short: ## The most important fault scenarios
 	'$(CARGO_TARGET_DIR)/debug/annulus-faults' --short
 
 .PHONY: faults-planted
-faults-planted: ## Check that power loss, hangs and rollbacks expose the data loss of nodes with injected bugs
+faults-planted: plant ## Check that power loss, hangs and rollbacks expose the data loss of nodes with injected bugs
 	$(FAULT_TOOLS)
 	$(BUILD) -q --bin annulus-faults
-	$(PLANTED) $(BUILD) -q --bin annulus-node --features annulus-sim/planted
+	$(PLANTED) $(BUILD) -q --bin annulus-node
 	'$(CARGO_TARGET_DIR)/debug/annulus-faults' power-loss-all --planted ack-before-sync \
 		--node '$(CARGO_TARGET_DIR)/planted/debug/annulus-node'
 	'$(CARGO_TARGET_DIR)/debug/annulus-faults' hang --planted timestamp-bounds-ignored \

@@ -9,7 +9,6 @@ use annulus_proto::v1::{
     GetRingRequest, GetRingResponse, InstallRingRequest, InstallRingResponse, NodeStatus, StatusRequest, Synced,
 };
 use annulus_redis::Acl;
-use annulus_replication::fault_injection;
 use annulus_replication::net::Caller;
 use annulus_replication::peers::{Peer, Peers};
 use annulus_replication::replica::{READ_LEASE_TERM, Replica};
@@ -84,9 +83,7 @@ impl Control for ControlService {
         }
         // Delay the reply until the read leases that this node granted under earlier rings have expired. Once the operator sees
         // the new epoch in the status, it may drop the preference lists of those rings.
-        if !fault_injection::is_enabled("epoch-reported-before-leases-expire") {
-            self.ring.wait_until_installed_for(READ_LEASE_TERM).await;
-        }
+        self.ring.wait_until_installed_for(READ_LEASE_TERM).await;
         Ok(Response::new(status))
     }
 }

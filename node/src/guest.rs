@@ -22,7 +22,6 @@ use annulus_proto::v1::{
 use annulus_redis::BackupRegistry;
 use annulus_redis::database::Database;
 use annulus_redis::store::{CommandStore, Consistency, KeyValue};
-use annulus_replication::fault_injection;
 use annulus_replication::net::{self, ChannelError, Connector};
 use annulus_replication::peers::{CallError, call};
 use annulus_replication::ring_state::InstallError;
@@ -133,12 +132,10 @@ impl Guest {
         if let Some(tls) = parts.tls.clone() {
             tokio::spawn(background.clone().run_until_cancelled_owned(tls.reload_periodically()));
         }
-        if !fault_injection::is_enabled("archive-ignores-cluster-time") {
-            let mut votes = parts.peers.clone().guard_clock();
-            // The first poll starts the first vote, for which `is_time_confirmed` then waits.
-            if futures::poll!(tokio::task::unconstrained(&mut votes)).is_pending() {
-                tokio::spawn(background.clone().run_until_cancelled_owned(votes));
-            }
+        let mut votes = parts.peers.clone().guard_clock();
+        // The first poll starts the first vote, for which `is_time_confirmed` then waits.
+        if futures::poll!(tokio::task::unconstrained(&mut votes)).is_pending() {
+            tokio::spawn(background.clone().run_until_cancelled_owned(votes));
         }
         if !parts.peers.is_time_confirmed().await {
             tracing::warn!("too few nodes have reported their time; using this host's clock until they do");

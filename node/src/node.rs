@@ -18,7 +18,6 @@ use annulus_redis::broker::Broker;
 use annulus_redis::clients::metrics::FrontEndMetrics;
 use annulus_replication::clock::SystemClock;
 use annulus_replication::coordinator::Coordinator;
-use annulus_replication::fault_injection;
 use annulus_replication::net::{self, Connector, Incoming};
 use annulus_replication::peers::{
     Clients, FRAME_BYTES_MAX, MESSAGE_BYTES_MAX, PeerService, Peers, split_protocols,
@@ -175,8 +174,8 @@ pub fn run(
         let dispatcher = Dispatcher::new(assemble(identity, limits, connector, resources, &background)?);
         let parts = &dispatcher.parts;
         // The previous process may have granted read leases that this process does not know about. Wait until they have expired. A node
-        // at epoch 0 has never had a ring, so it has granted no leases. Only tests can enable the fault that skips the wait.
-        if parts.ring.epoch() > 0 && !fault_injection::is_enabled("restart-skips-lease-wait") {
+        // at epoch 0 has never had a ring, so it has granted no leases.
+        if parts.ring.epoch() > 0 {
             tokio::time::sleep(READ_LEASE_TERM).await;
         }
         if let Some(ring) = ring {

@@ -23,7 +23,6 @@
 //! anyway, and is not marked as causal.
 
 use crate::Error;
-use crate::archive::is_planted;
 use crate::cluster::{Cluster, SnapshotStep, StepReply};
 use crate::reader::{POLL_INTERVAL, Reader, no_ring_error};
 use crate::snapshots::{Cut, Members, STRAGGLER_TIMEOUT, Snapshots, gather_within};
@@ -226,7 +225,7 @@ impl<F: Fn(&Members) -> bool> Plan<'_, F> {
             let last = *members.iter().max_by_key(|member| taken[*member].1)?;
             let held = members.iter().map(|member| taken[member].0.held).min()?;
             // The rates of two clocks may differ by 5%.
-            if taken[&last].1 < sent + held - held / 20 || is_planted("archive-trusts-expired-hold") {
+            if taken[&last].1 < sent + held - held / 20 {
                 return Some(members);
             }
             members.remove(&last);

@@ -9,7 +9,6 @@
 
 pub mod clock;
 pub mod coordinator;
-pub mod fault_injection;
 pub mod net;
 pub mod peers;
 pub mod quorum;

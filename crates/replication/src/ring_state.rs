@@ -4,7 +4,6 @@
 //! A node that is leaving the ring and is no longer a replica of any partition is *released*. It may then *retire*: permanently give
 //! up its data, so that it can be removed.
 
-use crate::fault_injection;
 use crate::storage::{Committer, Engine, EngineError, Keyspace, Mutation, StorageError};
 use crate::tls::Tls;
 use annulus_proto::v1::SignedRing;
@@ -317,7 +316,7 @@ impl RingState {
     /// Whether this node is neither an old nor a new replica of a token.
     pub(crate) fn is_leftover(&self, token: Token) -> bool {
         let is_replica = self.with_current(|ring| ring.me.is_some_and(|me| ring.placement(token).contains(me)));
-        is_replica == Some(false) || fault_injection::is_enabled("leftovers-ignore-pending-list")
+        is_replica == Some(false)
     }
 
     /// Returns a receiver that is notified of each installed epoch.
@@ -371,11 +370,8 @@ impl RingState {
             return Ok(current);
         };
         let is_needed = installed.me.is_some_and(|me| !installed.view.ring().is_released(me));
-        // Test builds can enable a deliberate bug here, to prove that the simulator detects it.
-        if !fault_injection::is_enabled("ring-not-persisted") {
-            let cancels_retirement = is_needed && self.is_retired();
-            self.persist(&installed.document, cancels_retirement).await?;
-        }
+        let cancels_retirement = is_needed && self.is_retired();
+        self.persist(&installed.document, cancels_retirement).await?;
         if is_needed {
             self.retired.store(false, Ordering::Release);
         }

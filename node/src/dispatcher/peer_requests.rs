@@ -6,7 +6,6 @@ use crate::services::handle_hot_keys;
 use annulus_proto::uuid_from;
 use annulus_proto::v1::{Hello, Request, Stored, failure, reply, request::Operation, store_all::Item};
 use annulus_replication::coordinator::Coordinator;
-use annulus_replication::fault_injection;
 use annulus_replication::peers::{Caller, Handled, RequestHandler, failure_reply, invalid_request};
 use annulus_replication::ring_state::InstalledRing;
 use annulus_replication::storage::StorageError;
@@ -53,10 +52,6 @@ impl RequestHandler for Dispatcher {
     fn reply_to_write(&self, outcome: Result<(), StorageError>, ack: Stored) -> reply::Result {
         match outcome {
             Ok(()) => reply::Result::Stored(ack),
-            // A deliberate bug that only test builds can enable, to check that the tests detect it.
-            Err(_) if fault_injection::is_enabled("failed-commit-acknowledged") => {
-                reply::Result::Stored(Stored::default())
-            }
             Err(error) => self.coordinator.quorum.error_reply(error.into()),
         }
     }

@@ -19,7 +19,6 @@ use super::pages::{Pages, RetainedTransfers};
 use super::scan::{Budget, OwnedSlots, ScannedObject, SlotReader, scan_cost};
 use super::sweep_queue::Sweep;
 use annulus_proto::v1::DeadObject;
-use annulus_replication::fault_injection;
 use annulus_replication::replica::{PRUNE_INTERVAL_MS, slot_token};
 use annulus_replication::ring_state::InstalledRing;
 use annulus_replication::storage::EngineError;
@@ -201,8 +200,7 @@ impl<'a> DueScanner<'a> {
             }
         } else if let Some(from_ms) = transfer_due_at_ms(key, object) {
             schedule_scan(from_ms);
-            let is_due = from_ms <= *now_ms && !fault_injection::is_enabled("abandoned-transfer-not-recovered");
-            if is_due && collector.queue_sweep(slot, Sweep::Transfer(item.owned_key())) {
+            if from_ms <= *now_ms && collector.queue_sweep(slot, Sweep::Transfer(item.owned_key())) {
                 self.budget.credit(scan_cost(item.bytes()));
             }
         }
@@ -266,9 +264,6 @@ fn is_dead(object: &Object, now_ms: u64) -> bool {
 
 /// Returns the request to remove an object's obsolete version-vector entries, or `None` if it has none.
 fn prune_request(installed: &InstalledRing, item: &ScannedObject) -> Option<DeadObject> {
-    if fault_injection::is_enabled("version-vector-not-pruned") {
-        return None;
-    }
     let replica_ids = installed.replica_node_ids(item.token);
     let is_replica = |node_id| replica_ids.contains(&node_id);
     let entries = item.object.prunable_entries(is_replica, PRUNED_ENTRIES_MAX);

@@ -6,13 +6,10 @@
 //! The stages are `Confirm` (check the objects), `Settle` (wait for operations in flight), `Check` (check again, including hints)
 //! and `Remove`. This node *refuses* the objects that must not be removed. Its reply lists their positions in the request.
 //! `Shrink` is not part of an attempt: see `shrink`.
-//!
-//! `fault_injection::is_enabled` turns on deliberate bugs, to prove that tests detect them. It is false in production builds.
 
 use annulus_proto::v1::collect_request::Stage;
 use annulus_proto::v1::{CollectReply, CollectRequest, DeadObject, Read, request::Operation};
 use annulus_redis::store::is_commit_record;
-use annulus_replication::fault_injection;
 use annulus_replication::peers::{Peers, read_error_status};
 use annulus_replication::replica::{Digest, ObjectStats, Replica, storage_key};
 use annulus_replication::ring_state::{InstalledRing, RingState};
@@ -100,7 +97,7 @@ async fn refused_positions(
     replica: &Replica,
     request: &CollectRequest,
 ) -> Result<Vec<u32>, Status> {
-    let checks_hints = request.stage() == Stage::Check && !fault_injection::is_enabled("gc-ignores-hints");
+    let checks_hints = request.stage() == Stage::Check;
     // Waits until earlier failed commits are rolled back, and returns their count.
     let mark = replica.committer().wait_for_rollbacks().await;
     let mut refused = Vec::new();
@@ -115,9 +112,6 @@ async fn refused_positions(
     replica.committer().barrier().await?;
     if replica.committer().has_failed_since(mark) {
         return Err(Status::unavailable("a commit failed while the objects were checked"));
-    }
-    if fault_injection::is_enabled("gc-ignores-refusals") {
-        refused.clear();
     }
     Ok(refused)
 }
@@ -168,7 +162,6 @@ fn is_needed_by_intent(replica: &Replica, object: &DeadObject) -> bool {
     };
     let (Ok(entries), Ok(intents)) = (Context::decode(entries), replica.acceptor.intents()) else { return true };
     intents.iter().any(|intent| entries.get(intent.ballot.actor) > 0)
-        && !fault_injection::is_enabled("commit-record-pruned-early")
 }
 
 /// Whether the encoded object `local` has seen and overwritten all writes in the encoded version vector `entries`. Those writes
@@ -199,9 +192,6 @@ fn is_requested_garbage(replica: &Replica, object: &DeadObject, local: &Digest) 
 /// Waits for the operations that are currently in flight on this node. Then waits until every peer has started all requests that
 /// this node has sent it.
 async fn settle(installed: &InstalledRing, replica: &Replica, peers: &Peers) -> Result<(), Status> {
-    if fault_injection::is_enabled("gc-ignores-in-flight-writes") {
-        return Ok(());
-    }
     replica.grace_period.wait_for_in_flight().await;
     // Peers start requests in the order in which they were sent, so a reply to a ping proves that all earlier requests have
     // started.
@@ -265,8 +255,7 @@ async fn shrink(installed: &InstalledRing, replica: &Replica, objects: &[DeadObj
     for (position, object) in (0u32..).zip(objects) {
         yield_periodically(position).await;
         let storage_key = storage_key(installed.view.token(&object.key), &object.key);
-        let is_unchanged =
-            |[before, _]: [u64; 2]| before == object.hash || fault_injection::is_enabled("changed-object-shrunk");
+        let is_unchanged = |[before, _]: [u64; 2]| before == object.hash;
         let (is_shrunk, commit) = replica.data.shrink(&storage_key, object.dead_from_ms, is_unchanged).await?;
         refused.extend((!is_shrunk).then_some(position));
         commits.extend(commit);

@@ -7,7 +7,6 @@
 use super::collector::Collector;
 use super::leader::batches;
 use annulus_proto::v1::{DeadObject, collect_request::Stage};
-use annulus_replication::fault_injection;
 use annulus_replication::ring_state::InstalledRing;
 use dynamo::collect::majority_time_ms;
 use dynamo::preference::MemberIndex;
@@ -41,7 +40,6 @@ impl Collector {
         let has_expired = |object: &DeadObject| {
             let list = &installed.placement(installed.view.token(&object.key)).preference;
             majority_time_ms(list, |member| clocks.get(&member).copied()) >= Some(object.dead_from_ms)
-                || fault_injection::is_enabled("one-clock-decides-expiry")
         };
         let shrunk = self.shrink(installed, objects, has_expired).await;
         shrunk.into_iter().map(|shrunk| shrunk != Shrunk::Nowhere).collect()

@@ -24,7 +24,6 @@ use annulus_redis::broker::events::{EventClasses, KeyEvent};
 use annulus_redis::broker::handover::Origin;
 use annulus_redis::broker::{Broker, Gap, Message, NameFilter, Subscription};
 use annulus_redis::store::RequestError;
-use annulus_replication::fault_injection;
 use annulus_replication::peers::{Peer, Peers};
 use annulus_replication::ring_state::RingState;
 use bytes::Bytes;
@@ -129,7 +128,7 @@ impl PubSub {
 
     async fn ask_witness(&self, peer: &Arc<Peer>, run: &Run) -> Option<Statement> {
         let (no_key, no_placement_epoch) = (Bytes::new(), 0);
-        let is_asked = peer.hello().supports_debts && !fault_injection::is_enabled("witnesses-not-asked");
+        let is_asked = peer.hello().supports_debts;
         let request = || peer.request(no_key, no_placement_epoch, Operation::FindStatement(run.clone()));
         match timeout(self.limits.request_timeout, is_asked.then(request)?).await {
             Ok(Ok(reply::Result::Statement(statement))) => Some(statement),

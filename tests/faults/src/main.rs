@@ -42,8 +42,8 @@ struct Arguments {
     /// skipped.
     #[arg(long)]
     released: Option<PathBuf>,
-    /// A deliberate bug to enable in the nodes, which the scenarios must detect. Requires a node binary built with the feature
-    /// `planted`.
+    /// A deliberate bug to enable in the nodes, which the scenarios must detect. Requires the node binary that
+    /// `make faults-planted` builds.
     #[arg(long, value_name = "BUG")]
     planted: Option<String>,
     /// Append to this file until killed. Used by the control experiment, `power-loss-plain`.

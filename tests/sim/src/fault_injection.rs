@@ -1,6 +1,7 @@
 //! The deliberate bugs that test the simulation's checkers, and the guarantee that each bug violates.
 //!
-//! A bug's name says what the code does wrong when the bug is enabled. Search the sources for the name to find that code.
+//! A bug's name says what the code does wrong when the bug is enabled. `planted.toml` has that code, except for the bugs of the
+//! simulator's own disks and operator.
 //!
 //! Terms in the names:
 //!
@@ -9,6 +10,12 @@
 //! * A *transfer* moves a value between hash slots. It is used only below data level 5.
 
 use crate::scripted::ScriptedScenario;
+
+/// Returns whether `ANNULUS_PLANTED` enables this bug of the simulator itself.
+#[must_use]
+pub fn is_enabled(bug: &str) -> bool {
+    std::env::var("ANNULUS_PLANTED").is_ok_and(|enabled| enabled == bug)
+}
 
 /// A deliberate bug.
 #[derive(Clone, Copy, Debug)]

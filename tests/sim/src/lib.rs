@@ -22,6 +22,7 @@ pub mod nemesis;
 pub mod network;
 pub mod operator;
 pub mod oracle;
+pub mod planted;
 pub mod resp;
 pub mod scenario;
 pub mod scheduler;

@@ -7,6 +7,7 @@ use annulus_sim::world::{self, Outcome};
 use clap::{Parser, Subcommand};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
+use std::path::{Path, PathBuf};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
@@ -32,6 +33,11 @@ enum Command {
         /// Print events as they happen.
         #[arg(long)]
         verbose: bool,
+    },
+    /// Copy the repository in the current directory, and plant the deliberate bugs in the copy.
+    Plant {
+        /// The directory of the copy.
+        copy: PathBuf,
     },
     /// Enable each deliberate bug in turn, and report the first seed that detects it.
     Planted {
@@ -87,6 +93,7 @@ fn main() {
     let (no_seed_limit, no_time_limit) = (None, None);
     let result = match Arguments::parse().command {
         Command::One { seed, scripted, verbose } => run_one(seed, scripted, verbose),
+        Command::Plant { copy } => annulus_sim::planted::plant(Path::new("."), &copy),
         Command::Planted { seeds, only, jobs } => runner::find_planted_bugs(seeds, &only, jobs),
         Command::Run { seeds, scripted, first, jobs } => {
             runner::run_seeds(first, Some(seeds), no_time_limit, scripted, jobs)

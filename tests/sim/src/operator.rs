@@ -5,6 +5,7 @@
 //! each reconcile observes everything else again. `nemesis.rs`, the fault injector, starts and stops nodes as a kubelet would.
 
 use crate::check;
+use crate::fault_injection;
 use crate::host::{self, PEER_PORT, RESP_PORT};
 use crate::links::OPERATOR;
 use crate::scenario::NODES_MAX;
@@ -16,7 +17,6 @@ use annulus_planner::{Action, Desired, Plan, Process};
 use annulus_proto::uuid_from;
 use annulus_proto::v1::control_client::ControlClient;
 use annulus_proto::v1::{InstallRingRequest, NodeStatus, SignedRing, StatusRequest, Synced};
-use annulus_replication::fault_injection;
 use annulus_replication::net::{self, Connector};
 use annulus_replication::peers::call;
 use bytes::Bytes;

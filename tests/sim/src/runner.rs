@@ -2,6 +2,7 @@
 //! violations of the guarantees.
 
 use annulus_sim::fault_injection::{BUGS, Bug};
+use annulus_sim::planted::IS_PLANTED;
 use annulus_sim::scripted::ScriptedScenario;
 use anyhow::Context;
 use clap::ValueEnum;
@@ -94,7 +95,7 @@ pub fn print_digests(seeds: u64, jobs: usize) -> anyhow::Result<()> {
 /// Tests the checkers with *planted* bugs: deliberate bugs that can be enabled one at a time. For each bug whose name contains
 /// `name_filter`, runs seeds until a checker detects the bug. Fails if a bug is not detected within `seeds_max` runs.
 pub fn find_planted_bugs(seeds_max: usize, name_filter: &str, jobs: usize) -> anyhow::Result<()> {
-    anyhow::ensure!(cfg!(feature = "planted"), "planted bugs require a build with --features planted");
+    anyhow::ensure!(IS_PLANTED, "this build has no planted bugs; run make planted");
     let bugs: Vec<Bug> = BUGS.iter().copied().filter(|bug| bug.name.contains(name_filter)).collect();
     let next_bug = AtomicUsize::new(0);
     let missed = Mutex::new(Vec::new());

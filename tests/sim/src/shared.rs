@@ -5,6 +5,7 @@
 use crate::clock_steps::ClockSteps;
 use crate::disk::{Disk, SyncPolicy};
 use crate::expiry;
+use crate::fault_injection;
 use crate::freshness;
 use crate::history::{Op, OpId};
 use crate::network::Network;
@@ -14,7 +15,6 @@ use crate::trace::{self, Trace};
 use crate::transactions::Transaction;
 use crate::updates::{Contents, Update};
 use annulus_planner::Processes;
-use annulus_replication::fault_injection;
 use annulus_replication::ring_state::is_retired;
 use annulus_replication::storage::{Keyspace, Mutation};
 use bytes::Bytes;

@@ -9,7 +9,7 @@ use super::inventory::Inventory;
 use super::logs::KeyLogs;
 use super::round;
 use super::segment::{Base, Segment, Window};
-use super::settings::{Options, is_planted, millis};
+use super::settings::{Options, millis};
 use super::verify::Corruption;
 use crate::create::data_id;
 use crate::manifest::rfc3339;
@@ -203,7 +203,7 @@ impl Archiver<'_> {
             task.base = finished.await.map_err(cluster_error)??;
             tracing::info!(task.base.bytes, "the base is complete");
         }
-        Ok((task.running.is_none() || is_planted("archive-uses-unfinished-base")).then_some(task.base))
+        Ok(task.running.is_none().then_some(task.base))
     }
 
     fn report(&self, newest: &Segment, task: Option<&BaseTask>, error: Option<String>) {

@@ -4,7 +4,7 @@
 use super::bucket::Archive;
 use super::bundle::{Bundle, BundleWriter};
 use super::segment::Base;
-use super::settings::{Options, WRITE_LIFETIME, is_planted};
+use super::settings::{Options, WRITE_LIFETIME};
 use crate::cluster::Cluster;
 use crate::encryption::Recipient;
 use crate::merge::MergedExports;
@@ -42,9 +42,7 @@ pub(super) async fn copy(
     copied: Arc<Mutex<Copied>>,
 ) -> Result<Base, Error> {
     // A write that one replica has logged before the base's segment may not be in a later segment. Wait until a quorum has it.
-    if !is_planted("archive-base-starts-immediately") {
-        sleep(WRITE_LIFETIME).await;
-    }
+    sleep(WRITE_LIFETIME).await;
     let (queue, mut workers) = (Arc::new(Mutex::new(base.parts().into_iter())), JoinSet::new());
     for _ in 0..options.workers.max(1) {
         let reader = Reader::new(cluster.clone(), options.bytes_per_second, REPLICA_WAIT_MAX);

@@ -10,7 +10,7 @@
 
 use super::bundle::Bundle;
 use super::segment::{Base, Segment};
-use super::settings::{is_planted, millis};
+use super::settings::millis;
 use crate::{Error, Location};
 use bytes::Bytes;
 use std::ops::RangeInclusive;
@@ -172,7 +172,7 @@ impl Archive {
             }
         }
         for (segment, directory) in numbered_directories(&self.root.child("bases")).await? {
-            if segment < base.segment || is_planted("archive-retention-ignores-base") && segment < point.number {
+            if segment < base.segment {
                 remove_below(&directory, u64::MAX).await?;
             }
         }

@@ -11,7 +11,7 @@
 //! rolled back before they repair them.
 
 use super::logs::{Cursor, LogStatus, Mark};
-use super::settings::{WRITE_LIFETIME, is_planted, millis};
+use super::settings::{WRITE_LIFETIME, millis};
 use crate::snapshots::Members;
 use dynamo::preference::MemberIndex;
 use dynamo::ring::{Member, Ring};
@@ -70,9 +70,6 @@ impl Poll<'_> {
             let has_cursors = not_current.len() < smallest_quorum(self.ring);
             return if has_cursors { Verdict::Gap } else { Verdict::Incomplete(not_current) };
         }
-        if is_planted("archive-ignores-absent-members") {
-            not_current.clear();
-        }
         not_current.extend(lost);
         not_current.extend(self.statuses.values().flat_map(|status| &status.member.hint_targets));
         if not_current.len() < quorum { Verdict::Complete } else { Verdict::Incomplete(not_current) }
@@ -94,9 +91,7 @@ impl Poll<'_> {
     /// Returns the state after a complete round, whose poll started at `started_ms` and whose cut ended at `cut_ms`. `seen` has a
     /// mark after each participant's snapshot.
     pub(super) fn after_round(self, seen: &BTreeMap<MemberIndex, Mark>, started_ms: u64, cut_ms: u64) -> Coverage {
-        let is_recent = |lost_at_ms: &u64| {
-            started_ms < lost_at_ms + millis(WRITE_LIFETIME) && !is_planted("archive-trusts-restarted-log")
-        };
+        let is_recent = |lost_at_ms: &u64| started_ms < lost_at_ms + millis(WRITE_LIFETIME);
         let mut cursors = BTreeMap::new();
         for id in self.vanished() {
             let previous = self.previous.cursor(id);
@@ -148,9 +143,6 @@ impl Poll<'_> {
     fn valid_position(self, member: &Member) -> Option<u64> {
         let (status, position) =
             (self.statuses.get(&member.index)?, self.previous.cursor(member.incarnation).position?);
-        if is_planted("archive-ignores-dropped-logs") {
-            return Some(position.max(status.first));
-        }
         (status.first..=status.end.position).contains(&position).then_some(position)
     }
 
@@ -162,10 +154,8 @@ impl Poll<'_> {
     /// Returns the former members whose logs were not read to the end. Some may have joined after the last round.
     fn vanished(self) -> BTreeSet<Uuid> {
         let writers = self.statuses.values().flat_map(|status| &status.writers);
-        let writers = writers.filter(|_| !is_planted("archive-ignores-unseen-members"));
         let mut known: BTreeSet<Uuid> = self.previous.cursors.keys().chain(writers).copied().collect();
         known.retain(|&id| self.members().all(|member| member.incarnation != id) && !self.is_drained(id));
-        known.retain(|_| !is_planted("archive-ignores-departed-members"));
         known
     }
 

@@ -37,7 +37,6 @@ pub use logs::{Cursor, KeyLogs, LogPage, LogStatus, Mark};
 pub use replay::{Replay, Target};
 pub(crate) use restore::Session;
 pub use segment::Segment;
-pub(crate) use settings::is_planted;
 pub use settings::{Options, parse_interval, parse_time_ms};
 pub(crate) use target::FlaggedSlots;
 pub(crate) use timeline::lag_warning;

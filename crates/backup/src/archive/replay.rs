@@ -5,7 +5,7 @@
 use super::bucket::Archive;
 use super::bundle::Bundle;
 use super::segment::{Base, Segment, second_after};
-use super::settings::{WRITE_LIFETIME, is_planted};
+use super::settings::WRITE_LIFETIME;
 use crate::Error;
 use crate::encryption::Identity;
 use crate::manifest::rfc3339;
@@ -167,7 +167,7 @@ impl Replay {
             {
                 break;
             }
-            if header.newest_write > earliest && !is_planted("archive-flush-deletes-later-writes") {
+            if header.newest_write > earliest {
                 state.applied = number - 1;
             }
         }
@@ -255,7 +255,7 @@ fn flush_time(flushed_until: &[u64], database: Database) -> u64 {
 
 fn without_flushed((key, object): Entry, flushed_until: &[u64]) -> Entry {
     match flush_time(flushed_until, Database::of_key(&key)) {
-        time if time == 0 || is_planted("archive-restores-flushed-keys") => (key, object),
+        0 => (key, object),
         time => (key, object.flushed(Hlc(time))),
     }
 }

@@ -5,7 +5,7 @@ use super::bundle::BundleWriter;
 use super::completeness::{Coverage, Poll, Statuses, Verdict};
 use super::logs::KeyLogs;
 use super::segment::{Base, Loss, Segment};
-use super::settings::{Options, is_planted, millis};
+use super::settings::{Options, millis};
 use crate::Error;
 use crate::cluster::SnapshotStep;
 use crate::cut::{NOT_CAUSAL_WARNING, Plan, Taken};
@@ -115,9 +115,7 @@ async fn poll_members(
     let request = |index| async move {
         let member = view.member(index)?;
         let status = cluster.poll_log(view, index, previous.cursor(member.incarnation), previous.epoch).await;
-        let mut status = status.inspect_err(|error| tracing::debug!(member.name, error, "a poll failed")).ok()?;
-        status.member.hint_targets.retain(|_| !is_planted("archive-ignores-hints"));
-        Some(status)
+        status.inspect_err(|error| tracing::debug!(member.name, error, "a poll failed")).ok()
     };
     let is_enough = |statuses: &Statuses| {
         suffice(Poll { previous, ring, statuses }, &plan_cut(view, statuses), &statuses.keys().copied().collect())
@@ -172,7 +170,7 @@ fn apply_node_clocks(segment: &mut Segment, taken: &Taken, started: Instant) {
     // A node has read its clock after its snapshot, and before its reply arrived.
     let readings =
         taken.values().filter_map(|(reply, arrived)| Some((reply.now_ms?, millis(*arrived - started) + 1)));
-    let mut readings: Vec<_> = readings.filter(|_| !is_planted("archive-ignores-node-clocks")).collect();
+    let mut readings: Vec<_> = readings.collect();
     readings.sort_unstable();
     let Some(&(median_ms, _)) = readings.get(readings.len() / 2) else { return };
     readings.retain(|(now_ms, _)| now_ms.abs_diff(median_ms) <= CLOCK_DEVIATION_MS_MAX);
@@ -264,7 +262,6 @@ impl Round<'_> {
                     .unwrap_or_default();
                 newest_write = newest_write.max(merged.max_timestamp().unwrap_or_default().0);
                 let encoded = match &copies[..] {
-                    [] if is_planted("archive-skips-absent-keys") => continue,
                     _ if !merged.exists_at(0) => Bytes::new(),
                     [only] => only.clone(),
                     _ => merged.encode(),
@@ -280,11 +277,9 @@ impl Round<'_> {
     /// during the cut may be in only one snapshot.
     async fn fetch(&self, keys: &[(Token, Bytes)]) -> Result<Vec<Vec<Bytes>>, Error> {
         let (view, mut wanted) = (&self.snapshots.view, BTreeMap::<MemberIndex, Vec<usize>>::new());
-        let replicas_max = if is_planted("archive-reads-one-replica") { 1 } else { usize::MAX };
         for (index, &(token, _)) in keys.iter().enumerate() {
             let placement = view.placement(view.partition(token)).ok_or_else(no_ring_error)?;
-            for &member in self.participants.iter().filter(|&&member| placement.serves(member)).take(replicas_max)
-            {
+            for &member in self.participants.iter().filter(|&&member| placement.serves(member)) {
                 wanted.entry(member).or_default().push(index);
             }
         }

@@ -4,7 +4,7 @@
 //! key names. Times are in milliseconds since the Unix epoch, by the cluster's clocks.
 
 use super::completeness::Coverage;
-use super::settings::{Options, is_planted, millis};
+use super::settings::{Options, millis};
 use crate::Error;
 use crate::cut::HOLDS_MAX;
 use crate::encryption::Identity;
@@ -202,9 +202,7 @@ impl Segment {
     pub(super) fn update_bases(&mut self, copied: Option<Base>, part_slots: u16, options: &Options) {
         let continues_window = self.is_recovery_point() && self.time_ms <= self.previous_ms + POINT_AGE_MS_MAX;
         // A restore has only one private key.
-        if self.gap == self.number && !is_planted("archive-keeps-base-after-gap")
-            || self.encrypted_for != options.encrypted_for()
-        {
+        if self.gap == self.number || self.encrypted_for != options.encrypted_for() {
             (self.base, self.next_base, self.encrypted_for) = (None, None, options.encrypted_for());
         }
         if let Some(copied) = copied

@@ -78,8 +78,3 @@ pub fn parse_time_ms(text: &str) -> Result<u64, String> {
 pub(super) fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
-
-/// Returns whether a deliberate bug is enabled, which the simulation must detect. Always `false` in shipped builds.
-pub(crate) fn is_planted(bug: &str) -> bool {
-    cfg!(feature = "planted") && std::env::var("ANNULUS_PLANTED").is_ok_and(|name| name == bug)
-}

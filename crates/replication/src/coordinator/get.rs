@@ -19,7 +19,6 @@ mod summary;
 pub(super) use large::SMALL_BYTES_MAX;
 
 use super::Coordinator;
-use crate::fault_injection;
 use crate::peers::Peer;
 use crate::quorum::attempt::AttemptError;
 use crate::quorum::codec::{decode_error, decode_object};
@@ -293,10 +292,7 @@ impl Coordinator {
 pub(super) fn read_quorum_size(installed: &InstalledRing, list: &[MemberIndex], options: Consistency) -> usize {
     let quorums = &installed.view.ring().quorums;
     // `for_list` returns `(r, w)`, scaled if the length of the list differs from the ring's replication factor.
-    let scaled = || match fault_injection::is_enabled("quorums-of-another-list-length") {
-        true => usize::from(quorums.r),
-        false => quorums.for_list(list.len()).0,
-    };
+    let scaled = || quorums.for_list(list.len()).0;
     let r = options.read.map_or_else(scaled, usize::from);
-    if fault_injection::is_enabled("read-quorum-of-1") { 1 } else { r.clamp(1, list.len()) }
+    r.clamp(1, list.len())
 }

@@ -7,7 +7,6 @@
 use super::Coordinator;
 use super::get::SMALL_BYTES_MAX;
 use super::put::WriteAttempt;
-use crate::fault_injection;
 use crate::peers::{Handled, failure_reply, invalid_request};
 use crate::quorum::attempt::AttemptError;
 use crate::quorum::forward::decode_required_acks;
@@ -65,11 +64,7 @@ impl Coordinator {
         }
         let durable = self.quorum.replica.hints.store(target, token, key, hint.object, hint.is_optional).await;
         let durable = durable.map_err(|error| self.quorum.error_reply(error))?;
-        // `fault_injection` enables deliberate bugs that the simulation must detect. It is compiled out of shipped builds.
-        Ok(reply_when_durable(
-            durable.filter(|_| !fault_injection::is_enabled("hint-counted-before-sync")),
-            Stored::default(),
-        ))
+        Ok(reply_when_durable(durable, Stored::default()))
     }
 
     /// Returns the local objects that differ from the requester's copies, after waiting for undecided transactions on their keys.
@@ -121,8 +116,7 @@ impl Coordinator {
             }
             let token = installed.view.token(key);
             if let Some(requester_hash) = *requester_hash
-                && (local.hash(token, key, *placement_epoch)? == requester_hash
-                    || fault_injection::is_enabled("digest-not-compared"))
+                && local.hash(token, key, *placement_epoch)? == requester_hash
             {
                 continue;
             }

@@ -5,7 +5,6 @@
 
 use super::Coordinator;
 use crate::clock::ClockCorrections;
-use crate::fault_injection;
 use crate::quorum::QuorumClient;
 use crate::quorum::attempt::AttemptError;
 use crate::quorum::codec::decode_error;
@@ -171,8 +170,7 @@ impl<'a> WriteAttempt<'a> {
     async fn forward_write(&self, replicas: &[MemberIndex]) -> Result<StepResult, AttemptError> {
         let Self { coordinator, installed, key, write, options, timestamps, .. } = *self;
         // A write with a causal context is never sent twice, because the second value would become a sibling of the first.
-        let is_repeatable =
-            write.causality == Causality::Overwrite || fault_injection::is_enabled("write-with-context-resent");
+        let is_repeatable = write.causality == Causality::Overwrite;
         let (message, repeatable) = (to_message(write, options), is_repeatable.then_some(timestamps));
         let timeout = coordinator.quorum.limits.request_timeout;
         let forwarded = coordinator
@@ -257,9 +255,7 @@ impl<'a> WriteAttempt<'a> {
         if written.timestamp <= replication.flush_time() {
             // Clients may have read a slow write before the flush, so it must not take effect again. But it cannot be acknowledged
             // either: if this node's clock is behind, the flush may have come first.
-            if replication.started.elapsed() >= coordinator.quorum.limits.replica_timeout / 2
-                && !fault_injection::is_enabled("slow-write-repeated-after-flush")
-            {
+            if replication.started.elapsed() >= coordinator.quorum.limits.replica_timeout / 2 {
                 return Err(outcome_unknown().into());
             }
             return Err(match timestamp_mode {
@@ -273,10 +269,7 @@ impl<'a> WriteAttempt<'a> {
             Box::pin(self.wait_for_transactions()).await?;
         }
         let future = replication.future_timestamp();
-        if Some(future) > newest
-            && write.causality == Causality::Overwrite
-            && !fault_injection::is_enabled("future-timestamp-ignored")
-        {
+        if Some(future) > newest && write.causality == Causality::Overwrite {
             replica.clock.observe(future);
             let fetched = Box::pin(self.fetch_distant_value(future)).await;
             if fetched.map_err(AttemptError::after_unknown_outcome)? {

@@ -6,7 +6,6 @@
 //! the same objects, all keys had those values at one moment between the passes.
 
 use super::Coordinator;
-use crate::fault_injection;
 use annulus_store::{Consistency, ProgramOutcome, READ_SET_BYTES_MAX, RequestError, Snapshot, placeholder_actor};
 use bytes::Bytes;
 use dynamo::object::Object;
@@ -53,12 +52,9 @@ impl Coordinator {
                 ProgramOutcome::NeedsKeys(missing) => unread = missing,
             }
         };
-        // Second pass: check that no object has changed. Test builds can skip this pass, to verify that tests catch the bug.
+        // Second pass: check that no object has changed.
         let first_pass: Vec<(&Bytes, &Object)> = objects.iter().collect();
-        for chunk in first_pass
-            .chunks(CONCURRENT_READS_MAX)
-            .filter(|_| !fault_injection::is_enabled("lock-free-reads-not-validated"))
-        {
+        for chunk in first_pass.chunks(CONCURRENT_READS_MAX) {
             let reread = self.read_all(chunk.iter().map(|(key, _)| Bytes::clone(key)).collect(), majority).await;
             if !chunk.iter().zip(&reread).all(|((_, first), second)| second.as_ref() == Ok(first)) {
                 return Ok(None);

@@ -7,7 +7,6 @@
 //! A *failed commit* is a local disk write that failed. It rolls back data, and so invalidates earlier comparisons.
 
 use super::QuorumClient;
-use crate::fault_injection;
 use crate::peers::Peer;
 use crate::replica::{HolderState, LeaseStatus, NodeId};
 use crate::ring_state::InstalledRing;
@@ -203,10 +202,6 @@ impl QuorumClient {
     async fn revoke_lease(&self, slot: u16, holder: NodeId) {
         let leases = &self.replica.read_leases;
         let Some((id, expires_at)) = leases.start_revocation(holder) else { return };
-        // A deliberate bug that tests can enable, to verify that they detect it.
-        if fault_injection::is_enabled("lease-revocation-not-awaited") {
-            return;
-        }
         let request = async {
             let peer = self.peers.by_node_id(holder)?;
             let (no_key, unused_epoch) = (Bytes::new(), 0);

@@ -11,7 +11,6 @@ mod handlers;
 mod hints;
 
 use super::QuorumClient;
-use crate::fault_injection;
 use crate::peers::{PeerError, PeerResult, RESENDS_MAX};
 use crate::replica::{NodeId, OperationGuard, ReplicaError, durable};
 use crate::ring_state::InstalledRing;
@@ -259,15 +258,7 @@ impl Replication {
             Event::Stored { member, lease_holders, future_timestamp, is_claimed } => {
                 state.is_claimed |= is_claimed;
                 state.future_timestamp = state.future_timestamp.max(future_timestamp);
-                if fault_injection::is_enabled("quorum-counts-a-node-twice")
-                    && let Some(&other) =
-                        state.tally.members_without_copy_or_hint().iter().find(|other| **other != member)
-                {
-                    state.tally.add_result(other, Outcome::Stored);
-                }
-                if !fault_injection::is_enabled("writes-ignore-lease-holders") {
-                    self.require_lease_holders(&mut state, member, &lease_holders);
-                }
+                self.require_lease_holders(&mut state, member, &lease_holders);
                 state.tally.add_result(member, Outcome::Stored);
                 if state.tally.is_awaiting_lease_holder(member) {
                     self.revoke_leases_if_slow(&mut state, member);
@@ -416,9 +407,9 @@ impl Replication {
     fn send_to_replicas(self: &Arc<Self>, state: &mut State) {
         let installed = state.installed.clone();
         let placement = installed.placement(self.token);
-        let pending =
-            placement.pending.iter().filter(|_| !fault_injection::is_enabled("writes-ignore-pending-list"));
-        for &member in placement.preference.iter().chain(pending.flat_map(|pending| &pending.list)) {
+        for &member in
+            placement.preference.iter().chain(placement.pending.iter().flat_map(|pending| &pending.list))
+        {
             if !state.sent.contains(&member) {
                 state.sent.push(member);
                 self.send(state, member, placement.epoch);
@@ -539,13 +530,11 @@ fn write_lists(
     let (placement, quorums) = (installed.placement(token), &installed.view.ring().quorums);
     // `for_list` returns (r, w) for a list of this length.
     let w = |list: &[MemberIndex]| consistency.write.map_or_else(|| quorums.for_list(list.len()).1, usize::from);
-    let pending = placement.pending.iter().filter(|_| !fault_injection::is_enabled("writes-ignore-pending-list"));
-    let pending = pending.map(|pending| pending.list.as_slice());
+    let pending = placement.pending.iter().map(|pending| pending.list.as_slice());
     std::iter::once(placement.preference.as_slice()).chain(pending).map(|list| (list, w(list))).collect()
 }
 
 fn write_quorum(installed: &InstalledRing, token: Token, consistency: Consistency) -> WriteQuorum {
-    let strict = consistency.strict && !fault_injection::is_enabled("strict-ignored-by-writes");
-    let sloppy = installed.view.ring().quorums.sloppy && !strict;
+    let sloppy = installed.view.ring().quorums.sloppy && !consistency.strict;
     WriteQuorum::new(&write_lists(installed, token, consistency), sloppy)
 }

@@ -4,7 +4,6 @@
 
 mod legacy;
 
-use crate::fault_injection;
 use crate::replica::{PROPOSAL_AGE_MAX_MS, Replica, SKEW_TOLERANCE_MS};
 use annulus_store::RequestError;
 use annulus_store::config::Limits;
@@ -227,8 +226,6 @@ impl From<TimestampMode> for TimestampFields {
 impl From<TimestampFields> for TimestampMode {
     fn from(TimestampFields { after, until, timestamp, is_final }: TimestampFields) -> Self {
         match (timestamp, is_final) {
-            // A deliberate bug, which tests enable to check that they detect it.
-            _ if fault_injection::is_enabled("timestamp-bounds-ignored") => Self::default(),
             (0, _) => Self::Within(Span { after: Hlc(after), until: (until > 0).then_some(Hlc(until)) }),
             (_, false) => Self::Proposed(Hlc(timestamp)),
             (_, true) => Self::Final(Hlc(timestamp)),

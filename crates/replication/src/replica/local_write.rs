@@ -1,7 +1,6 @@
 //! The only way for a coordinator to store a client's write. It takes the guards that the write needs, in the right order.
 
 use super::{CoordinatedWrite, OnTransactionalKey, OperationGuard, Replica, ReplicaError};
-use crate::fault_injection;
 use crate::storage::{RollbackMark, Submitted};
 use annulus_store::Write;
 use dynamo::timestamping::TimestampMode;
@@ -59,9 +58,7 @@ impl LocalWrite<'_> {
     /// Ends a write that a quorum has stored.
     pub fn replicated(mut self) {
         self.has_ended = true;
-        if self.replica.committer.has_failed_since(self.mark)
-            && !fault_injection::is_enabled("lease-kept-after-failed-local-write")
-        {
+        if self.replica.committer.has_failed_since(self.mark) {
             // A local disk write has failed, so this write may exist only on other replicas. Stop serving reads under leases.
             self.replica.read_leases.drop_all_slots();
         }

@@ -70,7 +70,6 @@ pub(crate) use timestamps::PROPOSAL_AGE_MAX_MS;
 pub use timestamps::Timestamper;
 
 use crate::clock::SystemClock;
-use crate::fault_injection;
 use crate::ring_state::RingState;
 use crate::storage::{ActorIds, Committer, Engine, EngineError, Mutation, Pacer, Reader};
 use annulus_store::config::Limits;
@@ -261,9 +260,7 @@ impl Replica {
     /// undecided here, because the other node might lack the undecided transactions.
     #[must_use]
     pub(crate) fn is_slot_in_sync(&self, slot: u16, other_checksum: u64) -> bool {
-        let is_undecided =
-            self.acceptor.may_be_undecided(slot) && !fault_injection::is_enabled("lease-ignores-undecided-batch");
-        !is_undecided && self.slot_checksum(slot) == other_checksum
+        !self.acceptor.may_be_undecided(slot) && self.slot_checksum(slot) == other_checksum
     }
 
     /// Registers an in-flight operation that copies objects. Garbage collection of tombstones waits until the guard is dropped,

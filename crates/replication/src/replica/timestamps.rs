@@ -7,7 +7,6 @@
 //! A transaction's result is *backdated*: its timestamp is just after that of the value it read, not the time of its execution. A
 //! concurrent plain write that the transaction did not see is then ordered after the result, instead of being overwritten by it.
 
-use crate::fault_injection;
 use crate::replica::error::ReplicaError;
 use crate::replica::flush::Flushes;
 use crate::replica::time::{NodeClock, SKEW_TOLERANCE_MS, millis};
@@ -71,9 +70,7 @@ impl Timestamper {
     /// timestamps. This way, a flush that hides the values that were read also hides the result, even if this node stalls in between.
     #[must_use]
     pub(crate) fn earliest_timestamp(&self, key: &[u8], started: Hlc) -> Option<Hlc> {
-        let is_backdated = self.uses_single_timestamp()
-            && Database::of_key(key).is_client_database()
-            && !fault_injection::is_enabled("transactions-not-backdated");
+        let is_backdated = self.uses_single_timestamp() && Database::of_key(key).is_client_database();
         is_backdated.then(|| started.minus_ms(self.write_lifetime_ms).max(self.flushes.time_of(key).next()))
     }
 

@@ -12,7 +12,6 @@
 //! header = first:u64  end:u64  runs:u8  (run:u64  end:u64)*  (incarnation:u128  epoch:u64)*   the last run may have grown since
 //! ```
 
-use crate::fault_injection;
 use annulus_engine::{Engine, EngineError, Keyspace, Mutation, ScanRange};
 use annulus_proto::v1::KeyLogMark;
 use annulus_store::hidden_keys::is_archived;
@@ -175,7 +174,6 @@ impl KeyLog {
     #[must_use]
     pub(crate) fn is_draining(&self) -> bool {
         self.0.lock().departure.is_some_and(|(_, deadline)| Instant::now() < deadline)
-            && !fault_injection::is_enabled("archive-departure-not-awaited")
     }
 
     /// Adds a record, and the header if it has changed, to the changes of a commit. Skips the changes whose indexes are in `unlogged`,

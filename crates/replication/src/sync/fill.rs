@@ -9,7 +9,6 @@
 
 use super::pull::{Pulled, Puller};
 use super::span::Span;
-use crate::fault_injection;
 use crate::ring_state::InstalledRing;
 use crate::storage::{EngineError, Keyspace, Mutation, Purpose, StorageError};
 use annulus_proto::v1::{Moved, reply, request::Operation};
@@ -235,8 +234,6 @@ impl PartitionCopier {
             // This node is in the old list, so its own data counts as one source.
             replicas.remove(at);
             pulls_needed = pulls_needed.saturating_sub(1);
-        } else if fault_injection::is_enabled("copied-from-too-few-replicas") {
-            pulls_needed = pulls_needed.min(1);
         }
         // Spread the load: different groups of partitions and different new members start with different sources.
         replicas.sort_unstable();

@@ -14,14 +14,13 @@
 
 use super::pull::Puller;
 use super::span::Span;
-use crate::fault_injection;
 use crate::peers::CallError;
 use crate::replica::{Replica, ReplicaError};
 use crate::ring_state::{InstalledRing, RingState};
 use annulus_proto::uuid_bytes;
 use annulus_proto::v1::TakeRequest;
 use dynamo::preference::MemberIndex;
-use dynamo::ring::{MemberState, Placement};
+use dynamo::ring::MemberState;
 use futures::StreamExt;
 use futures::future::{BoxFuture, join};
 use futures::stream::FuturesUnordered;
@@ -245,14 +244,7 @@ impl Handover {
                 };
                 // Read the checksums before the replicas pull. `remove_leftovers` then skips every leaf that has changed since.
                 let checksums: Vec<u64> = replica.summary.leaves.checksums(span.leaves.clone()).collect();
-                let bug = if terms.is_leaving {
-                    "leaving-node-skips-handover"
-                } else {
-                    "leftovers-dropped-without-handover"
-                };
-                if !fault_injection::is_enabled(bug) {
-                    self.replicate_and_confirm(&installed, terms, &span).await?;
-                }
+                self.replicate_and_confirm(&installed, terms, &span).await?;
                 if terms.is_leaving {
                     self.confirmed.lock().insert(terms, span.leaves.end);
                 } else if to_delete.send((span.leaves.start, checksums)).await.is_err() {
@@ -346,12 +338,7 @@ fn unlisted_partitions(installed: &InstalledRing, replica: &Replica) -> BTreeMap
     let counters = &replica.summary.counters;
     let is_listed = |partition: u32| {
         let placement = installed.view.placement(partition);
-        let includes =
-            |placement: &Placement, me| match fault_injection::is_enabled("leftovers-ignore-pending-list") {
-                true => placement.preference.contains(&me),
-                false => placement.contains(me),
-            };
-        placement.is_none_or(|placement| installed.me.is_some_and(|me| includes(placement, me)))
+        placement.is_none_or(|placement| installed.me.is_some_and(|me| placement.contains(me)))
     };
     let count = installed.view.count();
     (0..count.get())

@@ -11,7 +11,6 @@
 mod backoff;
 
 use super::pull::Puller;
-use crate::fault_injection;
 use crate::replica::{ReplicaError, StoredHint, durable};
 use crate::ring_state::InstalledRing;
 use crate::storage::StorageError;
@@ -159,7 +158,7 @@ impl HintedHandoff {
         let (mut delivered, mut bytes) = (Vec::new(), 0);
         while let Some((handoff, hint)) = handoffs.next().await {
             bytes += handoff.bytes;
-            if handoff.is_complete || fault_injection::is_enabled("hint-dropped-unacknowledged") {
+            if handoff.is_complete {
                 delivered.push(hint);
             } else {
                 outcome.oldest_ms = written_ms(&hint).into_iter().chain(outcome.oldest_ms).min();
@@ -285,7 +284,6 @@ fn receivers(installed: &InstalledRing, target: Uuid, hint: &StoredHint) -> Vec<
     let member = installed.view.ring().member_by_incarnation(target);
     match member.filter(|member| replicas.contains(&member.index)) {
         Some(member) => vec![member.index],
-        None if fault_injection::is_enabled("hint-dropped-on-ring-change") => Vec::new(),
         None => replicas,
     }
 }

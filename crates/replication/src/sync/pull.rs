@@ -13,7 +13,6 @@ use super::local_hashes::UnreadLeaves;
 use super::packed::unpack;
 use super::span::Span;
 use super::takers::Takers;
-use crate::fault_injection;
 use crate::peers::{CallError, Peers, call};
 use crate::replica::{OperationGuard, Replica, ReplicaError, token_and_key};
 use crate::ring_state::RingState;
@@ -142,9 +141,7 @@ impl Puller {
 
     /// Records that a peer has found its data to differ from this node's. The peer may have data that this node lacks.
     pub(super) fn record_difference(&self, peer: Uuid) {
-        if !fault_injection::is_enabled("difference-not-recorded") {
-            self.differing.lock().insert(peer);
-        }
+        self.differing.lock().insert(peer);
     }
 
     /// Returns the peers that have found a difference since the last call.
@@ -219,9 +216,6 @@ impl Puller {
             session.request_leaves(&still_differing, &on_page).await?;
         }
         session.fetch(&on_page).await?;
-        if fault_injection::is_enabled("copy-reported-before-durable") {
-            return Ok(());
-        }
         while let Some(durable) = session.pending_commits.join_next().await {
             durable.unwrap_or(Err(StorageError::Closed))?;
         }
@@ -378,9 +372,6 @@ impl<'a> Session<'a> {
             on_page(pulled);
             // `reply.after` is the cursor for the next page. It is empty on the last page.
             let Some((token, _)) = token_and_key(&reply.after) else { break };
-            if fault_injection::is_enabled("pull-skips-last-page") {
-                break;
-            }
             if reply.after <= after {
                 return Err(PullError::Malformed);
             }

@@ -6,7 +6,6 @@
 //! Later, the backup sends `Renew` to keep its snapshot, or `Release` to drop it.
 
 use super::handlers::ring_for_request;
-use crate::fault_injection;
 use crate::peers::read_error_status;
 use crate::replica::{Replica, storage_key};
 use crate::ring_state::{InstalledRing, RingState};
@@ -218,9 +217,6 @@ impl Snapshots {
         let deadline = self.replica.pauses.start(id);
         // Wait for writes that are being admitted right now, because one of them may be an intent.
         self.replica.acceptor.wait_for_writers();
-        if fault_injection::is_enabled("snapshot-without-draining-intents") {
-            return Ok(());
-        }
         // An intent counts as stored only once its transaction is decided.
         self.replica.acceptor.wait_until_stored(0..=SLOTS - 1, deadline).await?;
         self.replica.pauses.set_snapshot_due(id, true);
@@ -261,8 +257,7 @@ impl Snapshots {
         let captured = self.replica.acceptor.end_hold(id).await;
         let mut snapshots = self.retained.lock();
         // `end` returns whether the pause was still in effect.
-        let is_uninterrupted =
-            self.replica.pauses.end(id) || fault_injection::is_enabled("snapshot-ignores-interrupted-pause");
+        let is_uninterrupted = self.replica.pauses.end(id);
         let retained = snapshots.get_mut(&id).filter(|_| is_uninterrupted).ok_or_else(pause_expired_error)?;
         let captured = captured?;
         if !captured.is_empty() {

@@ -16,7 +16,6 @@ use super::placement::SlotPlacement;
 use super::request::{OTHER_SLOTS_MAX, QueuedTransaction, Reply};
 use super::run::{ReadFrom, Run};
 use super::{Body, Transactions, extra_timeout, uncertain};
-use crate::fault_injection;
 use crate::quorum::attempt::AttemptError;
 use crate::replica::{FlushVersion, ReplicaError};
 use crate::storage::Work;
@@ -89,8 +88,7 @@ impl Transactions {
         // An earlier ballot was lost after it had proposed this batch. The objects show whether the batch was decided.
         if let Some(proposed) = &batch.proposed {
             let objects = leader.read(proposed.written.iter().map(|(key, _)| key.clone()).collect()).await?;
-            let is_decided =
-                proposed.is_included_in(&objects) && !fault_injection::is_enabled("decided-batch-executed-again");
+            let is_decided = proposed.is_included_in(&objects);
             if let Some(proposed) = batch.proposed.take().filter(|_| is_decided) {
                 if proposed.needs_more_than_quorum {
                     return Err(uncertain("too few replicas responded").into());
@@ -154,12 +152,7 @@ impl Transactions {
                     condition,
                     required_acks,
                 ));
-                if let Err(blocked) = prepared.await {
-                    if fault_injection::is_enabled("home-keeps-ballot-after-abort") {
-                        leader.keep_ballot();
-                    }
-                    return Err(BallotError::Blocked(blocked));
-                }
+                prepared.await.map_err(BallotError::Blocked)?;
             }
             None if other_writes.is_empty() => {}
             None => return Err(RequestError::Invalid(String::from("a key was written without its lock")).into()),
@@ -214,10 +207,7 @@ impl Transactions {
         };
         // Check that no slot has changed its ballot, which proves that all slots were still locked after the last read. A batch that
         // writes needs no such check, because storing an intent fails if the slot has changed its ballot.
-        if run.written.is_empty()
-            && !locks.is_empty()
-            && !fault_injection::is_enabled("read-only-batch-skips-ballot-check")
-        {
+        if run.written.is_empty() && !locks.is_empty() {
             let (home_check, others_check) =
                 Box::pin(futures::future::join(leader.confirm_ballot(), locks.confirm_ballots())).await;
             home_check.and(others_check.map_err(BallotError::Blocked))?;
@@ -287,9 +277,6 @@ impl Transactions {
     ) -> Result<Reply, BallotError> {
         let (mut keys, home) = (SmallVec::<[Bytes; 2]>::from(&request.keys[..]), locks.home());
         loop {
-            if fault_injection::is_enabled("timestamp-chosen-after-read") {
-                run.clock = self.quorum.replica.clock.stopped();
-            }
             let outcome = match &request.transaction.body {
                 Body::Change(change) => {
                     let timestamp_mode = request.transaction.timestamp_mode;

@@ -7,11 +7,9 @@
 //! page's version vector. This node's copy of such a page could have the right content but an old counter. A write that was based on
 //! that copy would reuse a version.
 
-use crate::fault_injection;
 use crate::quorum::codec::decode_object;
 use crate::replica::{FlushVersion, Replica, ReplicaError};
 use annulus_store::database::Database;
-use annulus_store::hidden_keys::is_transfer_mark;
 use annulus_store::{Objects, PageKey, READ_SET_BYTES_MAX};
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
@@ -122,15 +120,8 @@ impl WorkingCopies {
 impl Objects for WorkingCopies {
     /// Returns `None` if the key has to be read first. The program then runs again.
     fn get(&self, key: &Bytes) -> Option<Object> {
-        // `fault_injection` enables deliberate bugs, which tests must detect. This bug hides a *transfer mark*: the record that a
-        // command such as `RENAME` has already moved a value to this slot.
-        if fault_injection::is_enabled("transfer-applied-twice") && is_transfer_mark(key) {
-            return Some(Object::default());
-        }
         let found = self.objects.lock().get(key).cloned();
-        let is_local = self.is_local_page(key)
-            || (fault_injection::is_enabled("undeclared-key-read-locally") && slot(key) != self.home);
-        if found.is_some() || !is_local || self.has_read_too_much() {
+        if found.is_some() || !self.is_local_page(key) || self.has_read_too_much() {
             return found;
         }
         let is_long_search = self.released_bytes.load(Ordering::Relaxed) > READ_SET_BYTES_MAX / 2;
@@ -158,7 +149,6 @@ impl Objects for WorkingCopies {
     fn is_flushed(&self, key: &Bytes, written: Hlc) -> bool {
         self.other_databases.lock().insert(Database::of_key(key));
         self.replica.flushes.is_timestamp_flushed(key, written)
-            && !fault_injection::is_enabled("transferred-value-survives-flush")
     }
 
     fn without_flushed(&self, key: &Bytes, object: Object) -> Object {
@@ -166,9 +156,6 @@ impl Objects for WorkingCopies {
     }
 
     fn earliest_timestamp(&self, key: &Bytes) -> Option<Hlc> {
-        if fault_injection::is_enabled("timestamp-chosen-after-read") {
-            return self.replica.timestamper.earliest_timestamp(key, self.replica.clock.now());
-        }
         self.replica.timestamper.earliest_timestamp(key, self.started)
     }
 

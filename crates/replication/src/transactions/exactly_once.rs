@@ -7,7 +7,6 @@
 use super::leaders::next_hop;
 use super::request::{QueuedTransaction, Reply};
 use super::{Transactions, extra_timeout, uncertain};
-use crate::fault_injection;
 use crate::peers::Caller;
 use crate::quorum::attempt::AttemptError;
 use crate::ring_state::InstalledRing;
@@ -65,9 +64,7 @@ impl Delivery {
     /// Returns the ID under which a transaction that has just executed needs a receipt. A resent transaction needs one even if it has
     /// written nothing: another copy of the request could find other data, and write after the client has received this reply.
     pub(super) fn receipt_id(&self, has_written: bool) -> Option<TransactionId> {
-        self.id.filter(|_| {
-            has_written || (self.is_resent && !fault_injection::is_enabled("resent-read-not-recorded"))
-        })
+        self.id.filter(|_| has_written || self.is_resent)
     }
 }
 
@@ -81,7 +78,7 @@ pub(super) fn reply_without_executing(
     needs_more_than_quorum: bool,
 ) -> Option<Reply> {
     let Delivery { id, deadline, caller, .. } = &request.transaction.delivery;
-    if let Some(id) = id.filter(|_| !fault_injection::is_enabled("receipt-ignored")) {
+    if let Some(id) = *id {
         if let Some(reply) = new.get(&id) {
             return Some(Ok(reply.clone()));
         }

@@ -10,7 +10,6 @@ use super::leaders::{is_me, leader_of};
 use super::lock::Age;
 use super::request::{OTHER_SLOTS_MAX, QueuedTransaction};
 use super::{Transactions, extra_timeout};
-use crate::fault_injection;
 use crate::peers::{Caller, PeerError};
 use crate::quorum::codec::{decode_error, decode_object};
 use crate::quorum::forward::error_from_failure;
@@ -225,13 +224,6 @@ impl<'a> Locks<'a> {
         condition: CommitCondition,
         required_acks: Option<u8>,
     ) -> Result<(), Blocked> {
-        // Both `fault_injection` branches are deliberate bugs. Tests enable them to check that their effects are detected.
-        if fault_injection::is_enabled("locks-released-before-prepare") {
-            let released = std::mem::take(&mut self.participants);
-            released.into_iter().for_each(|member| self.send(member, Step::End(Outcome::Aborted.into())));
-            self.id = rand::random();
-            Box::pin(self.read(items.iter().map(|item| item.key.clone()).collect())).await?;
-        }
         // This attempt requests no more locks, so any batch may wait for the home slot's lock.
         self.transactions.slot(self.age.home).lock.set_age(None);
         let empty = Prepare {
@@ -245,11 +237,7 @@ impl<'a> Locks<'a> {
             let request = self.leaders.get(&slot(&key)).and_then(|leader| requests.get_mut(leader));
             request.ok_or_else(|| Blocked::retry([slot(&key)]))?.items.push(KeyObject { key, object });
         }
-        let mut steps: Vec<_> =
-            requests.into_iter().map(|(member, prepare)| (member, Step::Prepare(prepare))).collect();
-        if fault_injection::is_enabled("commit-before-all-prepared") {
-            steps.split_off(1).into_iter().for_each(|(member, step)| self.send(member, step));
-        }
+        let steps = requests.into_iter().map(|(member, prepare)| (member, Step::Prepare(prepare))).collect();
         self.call_all(steps, self.deadline()).await.map(drop)
     }
 

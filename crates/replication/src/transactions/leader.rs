@@ -12,7 +12,6 @@ use super::placement::SlotPlacement;
 use super::replicas::PastRounds;
 use super::round::Shortening;
 use super::{Transactions, unavailable};
-use crate::fault_injection;
 use crate::peers::Peer;
 use crate::quorum::codec::decode_error;
 use crate::quorum::replicate::Replication;
@@ -96,13 +95,8 @@ impl<'a> Leader<'a> {
         fence: BallotNumber,
         key: Bytes,
     ) -> Result<Object, BallotError> {
-        let fence = Some(fence).filter(|_| !fault_injection::is_enabled("abort-reported-without-fencing"));
-        let (mut leader, in_doubt) = Self::take_over(transactions, placement, leadership, fence).await?;
-        if let Some(condition) = in_doubt.filter(|_| fault_injection::is_enabled("home-resolves-own-intent-first"))
-        {
-            return Err(BallotError::InDoubt(condition));
-        }
-        if in_doubt.is_some() && !fault_injection::is_enabled("intent-not-proposed-again") {
+        let (mut leader, in_doubt) = Self::take_over(transactions, placement, leadership, Some(fence)).await?;
+        if in_doubt.is_some() {
             // Propose the intent again without resolving it. That fences the earlier ballots.
             let unknown_outcome = None;
             leader.proposer.resolve(unknown_outcome);
@@ -175,10 +169,7 @@ impl<'a> Leader<'a> {
 
     /// Replaces this node's copy of the slot's receipts with those that the takeover has found.
     fn adopt_receipts(&mut self) -> Result<(), BallotError> {
-        let mut found = self.proposer.take_found_receipts();
-        if fault_injection::is_enabled("receipts-lost-in-takeover") {
-            found.clear();
-        }
+        let found = self.proposer.take_found_receipts();
         self.receipts().take_over(found, self.transactions.now_ms()).map_err(decode_error)?;
         self.expire_receipts();
         Ok(())
@@ -302,9 +293,7 @@ impl<'a> Leader<'a> {
         let (replica, slot) = (&self.transactions.quorum.replica, self.placement.slot);
         // The transaction may commit from now on. Reads under a lease wait only for intents that this node has stored, so drop the
         // slot's read lease if this node has not stored the intent.
-        if replica.acceptor.undecided_batch(slot)? != Some(intent)
-            && !fault_injection::is_enabled("lease-kept-without-intent")
-        {
+        if replica.acceptor.undecided_batch(slot)? != Some(intent) {
             replica.read_leases.drop_slot(slot);
         }
         Ok(Prepared(self.proposer))
@@ -394,9 +383,7 @@ impl<'a> Leader<'a> {
             Ok(())
         });
         let immediate_result = applied.as_mut().now_or_never();
-        if !matches!(immediate_result, Some(Ok(())))
-            && !fault_injection::is_enabled("lease-ignores-unapplied-batch")
-        {
+        if !matches!(immediate_result, Some(Ok(()))) {
             // The other replicas are notified below, so they may return the batch's values before this node has applied the batch.
             // Drop the slot's read lease, because a local read could then return an older value.
             quorum.replica.read_leases.drop_slot(placement.slot);

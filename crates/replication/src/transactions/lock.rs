@@ -6,7 +6,6 @@
 //! oldest.
 
 use super::leader::Leadership;
-use crate::fault_injection;
 use parking_lot::Mutex;
 use std::pin::pin;
 use tokio::sync::{MutexGuard, Notify};
@@ -67,9 +66,7 @@ impl SlotLock {
 
     /// Whether the lock is held by an older batch that may request more locks. If so, a batch of this age must not wait for it.
     pub(super) fn is_held_by_older(&self, age: Age) -> bool {
-        // Tests enable the deliberate bug below to check that its effects are detected.
         self.owner_age.lock().is_some_and(|owner_age| owner_age < age)
-            && !fault_injection::is_enabled("younger-batch-waits-for-lock")
     }
 
     /// Records the age of the lock's owner, which may now request other locks. `None` means that it will request no more. Only the

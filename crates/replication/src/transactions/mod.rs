@@ -37,7 +37,6 @@ pub use leaders::leader_while_disk_full;
 pub use programs::Programs;
 pub use undecided::recover_pending_transactions;
 
-use crate::fault_injection;
 use crate::quorum::QuorumClient;
 use crate::quorum::attempt::AttemptError;
 use crate::quorum::codec::decode_error;
@@ -246,9 +245,6 @@ impl Transactions {
             }
             return outcome;
         }
-        // Used only by an injected bug, which resends transactions that are not repeatable.
-        let unconstrained = Timestamps::received(TimestampMode::default());
-        let repeatable = repeatable.or(fault_injection::is_enabled("increment-resent").then_some(&unconstrained));
         if repeatable.is_none() && installed.view.ring().level >= DATA_LEVEL_RECEIPTS {
             let execute = |copy| self.transact_locally(keys.to_vec(), copy);
             return self.sender.forward_exactly_once(installed, leader, keys, transaction, execute).await;

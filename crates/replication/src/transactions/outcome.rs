@@ -9,7 +9,6 @@ use super::error::BallotError;
 use super::leader::Leader;
 use super::leaders::{is_me, leader_of, leader_while_disk_full};
 use super::{Transactions, back_off};
-use crate::fault_injection;
 use crate::quorum::attempt::AttemptError;
 use crate::quorum::codec::decode_object;
 use crate::quorum::forward::error_from_failure;
@@ -48,20 +47,14 @@ impl Transactions {
     /// Returns whether an attempt has committed, from the cache or the local commit record. Returns `None` if another node must be
     /// asked.
     pub(super) async fn known_outcome(&self, condition: CommitCondition) -> Option<bool> {
-        if fault_injection::is_enabled("takeover-assumes-commit")
-            || fault_injection::is_enabled("takeover-assumes-abort")
-        {
-            return Some(fault_injection::is_enabled("takeover-assumes-commit"));
-        }
         if let Some(is_committed) = self.outcomes.get(condition) {
             return Some(is_committed);
         }
         let (replica, key) = (&self.quorum.replica, commit_record(condition.home));
         replica.data.prefetch([&key]).await;
         let record = decode_object(replica.data.local_copy(&key).ok()?.item.object).ok()?;
-        let is_met = condition.is_met_by(&record);
         // A local copy may be stale, so it cannot prove an abort.
-        (is_met || fault_injection::is_enabled("outcome-from-local-copy")).then_some(is_met)
+        condition.is_met_by(&record).then_some(true)
     }
 
     /// Finds out whether an attempt has committed, if necessary from the leader of its home slot. Caches the result for

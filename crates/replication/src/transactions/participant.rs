@@ -18,7 +18,6 @@ use super::lock::{Age, SlotGuard};
 use super::placement::SlotPlacement;
 use super::run::ReadFrom;
 use super::{Transactions, extra_timeout};
-use crate::fault_injection;
 use crate::peers::Caller;
 use crate::quorum::attempt::AttemptError;
 use crate::quorum::codec::{decode_error, decode_object, encode_object};
@@ -112,10 +111,8 @@ impl Transactions {
         // Advance the hybrid logical clock past the home node's time.
         self.quorum.replica.clock.observe(Hlc(now));
         let mut participants = self.participants.0.lock();
-        // `fault_injection::is_enabled` is always false in production. It enables deliberate bugs that the simulation must detect.
         if let Step::Lock(lock) = &step
-            && (lock.is_first
-                || (fault_injection::is_enabled("lost-lock-reacquired") && !participants.contains_key(&id)))
+            && lock.is_first
             && participants.len() < ATTEMPTS_MAX
             && !caller.has_given_up()
         {
@@ -179,7 +176,7 @@ impl Transactions {
         home_node: NodeId,
         ended: &CancellationToken,
     ) -> Option<Request> {
-        let (peers, may_give_up) = (&self.quorum.peers, !fault_injection::is_enabled("lock-outlives-home-node"));
+        let peers = &self.quorum.peers;
         let home_node_down = async {
             let started = Instant::now();
             loop {
@@ -198,8 +195,8 @@ impl Transactions {
         tokio::select! {
             biased;
             request = requests.recv() => request,
-            () = ended.cancelled(), if may_give_up => requests.try_recv().ok(),
-            _ = timeout(self.quorum.limits.request_timeout, home_node_down), if may_give_up => None,
+            () = ended.cancelled() => requests.try_recv().ok(),
+            _ = timeout(self.quorum.limits.request_timeout, home_node_down) => None,
         }
     }
 }
@@ -230,9 +227,7 @@ impl Participant<'_> {
         let to_lock: Vec<u16> =
             keys_by_slot.keys().copied().filter(|slot| !self.slots.contains_key(slot)).collect();
         // While a backup takes its snapshots, replicas refuse new intents, so this attempt could not be prepared.
-        if transactions.quorum.replica.pauses.is_any_active()
-            && !fault_injection::is_enabled("snapshot-without-pausing-intents")
-        {
+        if transactions.quorum.replica.pauses.is_any_active() {
             return Err(Blocked::retry(keys_by_slot.into_keys()));
         }
         // Check all locks before taking any, so that an attempt that must retry does not delay other attempts.
@@ -333,12 +328,6 @@ impl Participant<'_> {
                     self.condition = None;
                 }
             }
-            (Outcome::Aborted, Some(_)) if fault_injection::is_enabled("participant-keeps-ballot-after-abort") => {
-                self.condition = None;
-                for held in self.slots.values_mut() {
-                    held.guard.leadership.proposer = held.prepared.take().map(|prepared| prepared.0);
-                }
-            }
             (Outcome::Aborted, Some(condition)) => transactions.outcomes.record(condition, ABORTED),
             (Outcome::Unknown, _) | (_, None) => {}
         }
@@ -423,9 +412,6 @@ impl HeldSlot<'_> {
         condition: CommitCondition,
         required_acks: Option<u8>,
     ) -> Result<(), BallotError> {
-        if fault_injection::is_enabled("read-only-slots-not-prepared") && items.is_empty() {
-            return Box::pin(self.confirm_ballot(transactions)).await;
-        }
         let leader = Leader::resume(transactions, &self.placement, &mut self.guard.leadership)?;
         // Zero means that the usual quorum is enough.
         let required_acks = leader.acks_above_quorum(required_acks).unwrap_or(0);

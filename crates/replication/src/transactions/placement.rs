@@ -1,7 +1,6 @@
 //! The replicas of a slot, as its leader sees them.
 
 use super::Transactions;
-use crate::fault_injection;
 use crate::quorum::preference_list;
 use crate::replica::slot_token;
 use crate::ring_state::InstalledRing;
@@ -30,13 +29,7 @@ impl SlotPlacement {
     /// Returns the replicas that must agree, and their quorums.
     pub(super) fn lists(&self) -> ReplicaLists {
         let placement = self.installed.placement(slot_token(self.slot));
-        let mut lists = ReplicaLists::of(self.installed.view.ring(), placement);
-        if fault_injection::is_enabled("transaction-without-quorum") {
-            // Reduce the read quorum and all accept quorums to one replica.
-            lists.reading.1 = 1;
-            lists.accepting.iter_mut().for_each(|list| (list.required, list.preferred) = (1, 1));
-        }
-        lists
+        ReplicaLists::of(self.installed.view.ring(), placement)
     }
 }
 

@@ -2,8 +2,6 @@
 //!
 //! A transaction is queued in its home slot, and locks any other slots that it needs. Those slots store its writes as *intents*, which
 //! take effect only if the home slot commits.
-//!
-//! `fault_injection::is_enabled` is false in production. It enables deliberate bugs that the simulation must detect.
 
 use super::batch::{BATCH_BYTES_MAX, Batch};
 use super::error::{BallotError, Blocked};
@@ -12,7 +10,6 @@ use super::lock::SlotLock;
 use super::placement::SlotPlacement;
 use super::request::{OTHER_SLOTS_MAX, QueuedTransaction};
 use super::{Transaction, Transactions, back_off, extra_timeout, unavailable, uncertain};
-use crate::fault_injection;
 use crate::quorum::attempt::{AttemptError, RETRY_DELAY};
 use annulus_store::{RequestError, read_set_too_large};
 use bytes::Bytes;
@@ -194,8 +191,7 @@ impl Transactions {
         let error = loop {
             // `is_serving` is false if the slot has moved to other replicas. This node then continues only if it has already
             // proposed the batch, to learn whether that proposal was decided.
-            let must_resolve_proposal =
-                batch.proposed.is_some() && !fault_injection::is_enabled("batch-forgotten-after-slot-move");
+            let must_resolve_proposal = batch.proposed.is_some();
             let placement = match self.slot_placement(slot) {
                 Ok(placement) if self.must_yield(&placement, &batch) => break AttemptError::Retry,
                 Ok(placement) if placement.is_serving || must_resolve_proposal => placement,
@@ -203,39 +199,33 @@ impl Transactions {
                 Err(error) => break error.into(),
             };
             let mut other_locks = Locks::new(&self, slot, &batch.requests);
-            let mut error = match self
-                .run_batch(&placement, &mut guard.leadership, &mut batch, &mut other_locks)
-                .await
-            {
-                Ok(replies) => {
-                    // If the batch was too large, only its first transactions have executed.
-                    self.requeue(slot, batch.requests.split_off(replies.len()));
-                    drop(guard);
-                    other_locks.finish();
-                    return batch
-                        .requests
-                        .into_iter()
-                        .zip(replies)
-                        .for_each(|(request, reply)| request.reply(reply));
-                }
-                Err(BallotError::Blocked(_)) if fault_injection::is_enabled("home-lock-kept-while-blocked") => {
-                    BallotError::Preempted
-                }
-                Err(BallotError::Blocked(blocked)) => {
-                    drop(other_locks);
-                    return self.retry_or_fail_blocked(slot, batch.requests, blocked);
-                }
-                Err(error) => error,
-            };
+            let mut error =
+                match self.run_batch(&placement, &mut guard.leadership, &mut batch, &mut other_locks).await {
+                    Ok(replies) => {
+                        // If the batch was too large, only its first transactions have executed.
+                        self.requeue(slot, batch.requests.split_off(replies.len()));
+                        drop(guard);
+                        other_locks.finish();
+                        return batch
+                            .requests
+                            .into_iter()
+                            .zip(replies)
+                            .for_each(|(request, reply)| request.reply(reply));
+                    }
+                    Err(BallotError::Blocked(blocked)) => {
+                        drop(other_locks);
+                        return self.retry_or_fail_blocked(slot, batch.requests, blocked);
+                    }
+                    Err(error) => error,
+                };
             // The time for the other slots also applies to the batch's retries.
             batch.deadline = batch.deadline.max(other_locks.deadline());
             drop(other_locks);
             if let BallotError::InDoubt(condition) = error {
                 // This slot has an intent whose outcome is unknown. Release this slot's lock before asking the intent's home slot,
-                // which may itself need an outcome from this slot. `then_some` drops `guard` unless the fault is enabled.
-                let held_guard = fault_injection::is_enabled("outcome-queried-under-lock").then_some(guard);
+                // which may itself need an outcome from this slot.
+                drop(guard);
                 let learned = timeout_at(batch.deadline, Box::pin(self.learn_outcome(condition))).await;
-                drop(held_guard);
                 guard = self.slot(slot).lock.lock().await;
                 if let Ok(Err(failure)) = learned {
                     error = failure.into();

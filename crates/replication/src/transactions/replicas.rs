@@ -8,7 +8,6 @@ use super::Transactions;
 use super::error::BallotError;
 use super::placement::SlotPlacement;
 use super::round::{Round, Shortening, Unanswered};
-use crate::fault_injection;
 use crate::peers::PeerError;
 use crate::quorum::attempt::AttemptError;
 use crate::quorum::codec::encode_object;
@@ -188,7 +187,7 @@ impl Transactions {
         let answer = self.quorum.replica.acceptor.handle_message(slot, message, placement_epoch).await?;
         // Revoke the read leases that this node has granted. Otherwise a lease holder could miss a decided batch and serve stale
         // values. The leader may keep its lease, because it applies the batch before it replies to any client.
-        if let Some(leader) = leader.filter(|_| !fault_injection::is_enabled("batches-ignore-lease-holders")) {
+        if let Some(leader) = leader {
             self.quorum.revoke_leases(slot, Some(leader.node())).await;
         }
         Ok(answer)

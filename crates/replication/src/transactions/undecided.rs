@@ -7,7 +7,6 @@ use super::error::BallotError;
 use super::exactly_once::reply_retention;
 use super::leader::Leader;
 use super::{Transactions, back_off};
-use crate::fault_injection;
 use crate::quorum::attempt::AttemptError;
 use crate::quorum::preference_list;
 use crate::replica::slot_token;
@@ -56,8 +55,7 @@ impl Transactions {
             let ballot_to_fence = Some(BallotNumber::default());
             let taken_over = Leader::begin(self, &placement, &mut guard.leadership, ballot_to_fence).await;
             let Err(error) = taken_over.map(Leader::keep_ballot) else { break };
-            // `then_some` drops `guard` and so releases the slot's lock, unless a test has enabled this deliberate bug.
-            let _held_guard = fault_injection::is_enabled("outcome-queried-under-lock").then_some(guard);
+            drop(guard);
             match error {
                 // The slot has prepared writes of a cross-slot transaction. Ask the transaction's home slot for the outcome.
                 BallotError::InDoubt(condition) => Box::pin(self.learn_outcome(condition)).await?,

@@ -6,7 +6,6 @@
 use super::OUTAGE_MAX;
 use annulus_proto::v1::{Hello, Messages, Statement};
 use annulus_redis::broker::Gap;
-use annulus_replication::fault_injection;
 use annulus_replication::ring_state::starts_in;
 use prost::Message as _;
 use std::time::Duration;
@@ -89,7 +88,7 @@ impl Inbox {
             (self.run, self.next, self.has_ended, self.published_at) = (run, 0, run == 0, None);
         }
         (self.stream, self.cut_off_since, self.outage) = (Some(stream), None, Outage::Unexamined);
-        (!is_known && !fault_injection::is_enabled("crash-of-publisher-ignored")).then_some(started)
+        (!is_known).then_some(started)
     }
 
     fn new_doubt(&self) -> Doubt {
@@ -141,8 +140,7 @@ impl Inbox {
         if doubt.lacks_events {
             gap.add(&Gap::of_notifications());
         }
-        let is_ignored = doubt.run != doubt.next_run && fault_injection::is_enabled("crash-of-publisher-ignored");
-        if is_ignored { Gap::default() } else { gap }
+        gap
     }
 
     /// Checks on a member. One that is down causes one gap at most. One that `may_be_running` keeps causing doubts, because new

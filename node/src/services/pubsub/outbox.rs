@@ -10,7 +10,6 @@ use annulus_proto::v1::Publish;
 use annulus_proto::v1::messages::entry::Kind;
 use annulus_redis::broker::Gap;
 use annulus_redis::store::RequestError;
-use annulus_replication::fault_injection;
 use annulus_replication::peers::{Peer, Peers};
 use annulus_replication::ring_state::RingState;
 use futures::future::join_all;
@@ -196,9 +195,7 @@ impl Outboxes {
 
     /// Records that a member lacks an entry. Returns the version of the statement that a witness must have.
     fn incur(&self, pushed: &Pushed, gap: &Gap) -> u64 {
-        if !fault_injection::is_enabled("debt-not-stated") {
-            self.ledger.debts.send_if_modified(|debts| debts.incur(pushed.member, gap, pushed.end));
-        }
+        self.ledger.debts.send_if_modified(|debts| debts.incur(pushed.member, gap, pushed.end));
         self.ledger.debts.borrow().required_version()
     }
 

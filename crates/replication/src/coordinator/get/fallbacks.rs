@@ -5,7 +5,6 @@
 //! replica that delays its response until a transaction is decided counts as up.
 
 use super::QuorumRead;
-use crate::fault_injection;
 use crate::peers::Outage;
 use annulus_proto::uuid_bytes;
 use annulus_proto::v1::request::Operation;
@@ -22,10 +21,6 @@ impl QuorumRead {
     pub(super) async fn check_outage(&self) -> Option<Outage> {
         let view = &self.installed.view;
         view.fallbacks(view.partition(self.key_read.token)).next().filter(|_| self.sloppy)?;
-        // A deliberate bug that the simulation tests must detect. It is compiled out of shipped builds.
-        if fault_injection::is_enabled("fallbacks-for-live-replicas") {
-            return Some(Outage::Confirmed);
-        }
         let peers = &self.quorum.peers;
         let unresponsive: Vec<_> = {
             let state = self.state.lock();

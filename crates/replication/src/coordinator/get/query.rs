@@ -3,7 +3,6 @@
 
 use super::summary::Wanted;
 use super::{KeyRead, QuorumRead, State, large};
-use crate::fault_injection;
 use crate::peers::{Outage, Peer, PeerError, PeerResult, RESENDS_MAX};
 use crate::quorum::QuorumClient;
 use crate::quorum::attempt::AttemptError;
@@ -97,7 +96,7 @@ impl QuorumRead {
             key_read,
             started: now
                 - started.map_or(Duration::ZERO, |started| (now - started).min(quorum.limits.replica_timeout / 2)),
-            sloppy: sloppy && (!options.strict || fault_injection::is_enabled("strict-ignored-by-reads")),
+            sloppy: sloppy && !options.strict,
             local_copy,
             state: Mutex::new(state),
             operation,

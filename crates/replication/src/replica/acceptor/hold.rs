@@ -6,7 +6,6 @@
 //! batches, and adds those that are decided to the snapshot afterwards.
 
 use super::Acceptor;
-use crate::fault_injection;
 use crate::replica::error::ReplicaError;
 use crate::replica::pause::Capture;
 use dynamo::token::SLOTS;
@@ -27,9 +26,6 @@ impl Acceptor {
         let mark = self.committer.wait_for_rollbacks().await;
         let hold = self.pauses.start_capture(snapshot_id, Capture::new(mark)).ok_or(ReplicaError::Undecided)?;
         let end_on_drop = hold.clone().drop_guard();
-        if fault_injection::is_enabled("archive-cut-without-hold") {
-            hold.cancel();
-        }
         // A batch that is being applied right now has missed the capture, so it must precede the barrier.
         self.wait_for_writers();
         self.committer.barrier_and_hold(hold.clone()).await?;
@@ -69,8 +65,7 @@ impl Acceptor {
             .with_capture(snapshot_id, |capture| capture.decided())
             .flatten()
             .ok_or(ReplicaError::Undecided)?;
-        decided
-            .retain(|item| !item.object.is_empty() && !fault_injection::is_enabled("archive-cut-omits-undecided"));
+        decided.retain(|item| !item.object.is_empty());
         if !decided.is_empty() {
             self.committer.barrier().await?;
             if self.committer.has_failed_since(mark) {

@@ -13,7 +13,6 @@ mod records;
 mod stored_replies;
 mod undecided;
 
-use crate::fault_injection;
 use crate::replica::data::{Foundation, ObjectStore};
 use crate::replica::error::ReplicaError;
 use crate::replica::flush::Flushes;
@@ -184,10 +183,7 @@ impl Acceptor {
             // that is proposed again in a later ballot is allowed, because resolving other intents may depend on it. Accepting it is
             // safe, because that cannot make its transaction commit. Only an intent has a `condition`.
             let is_new_intent = proposal.condition.is_some() && proposal.id.ballot == proposal.ballot;
-            if is_new_intent
-                && self.pauses.is_any_active()
-                && !fault_injection::is_enabled("snapshot-without-pausing-intents")
-            {
+            if is_new_intent && self.pauses.is_any_active() {
                 return Err(ReplicaError::Undecided);
             }
             if needs_previous_batch && !record.has_previous_batch(&proposal) && !record.has_accepted(proposal.id) {
@@ -236,11 +232,7 @@ impl Acceptor {
         }
         let (purpose, bytes) = (self.purpose_of_items(&items)?, items.iter().map(bytes_of).sum());
         let decide = |record: &mut Record| {
-            // An injected bug: mistake the batch that replaces an aborted intent, which is number 1 of its ballot, for that intent.
-            let is_mistaken_for_intent = fault_injection::is_enabled("aborted-intent-id-reused")
-                && id.number == 1
-                && record.condition().is_some();
-            let accepted = record.decide(record.undecided().filter(|_| is_mistaken_for_intent).unwrap_or(id));
+            let accepted = record.decide(id);
             Ok((if accepted.is_empty() { items } else { accepted }, ()))
         };
         self.update_record(slot, None, (purpose, bytes), decide).await.map(drop)

@@ -2,7 +2,6 @@
 
 use super::Acceptor;
 use super::records::slot_key;
-use crate::fault_injection;
 use crate::replica::table::Prefetch;
 use bytes::Bytes;
 use dynamo::transaction::{Message, Record};
@@ -29,9 +28,7 @@ impl Acceptor {
 
     /// Waits while a snapshot is due, and a batch would leave a gap in the slot's local history.
     pub(super) async fn defer_batch(&self, slot: u16, leaves_gap: impl Fn(&Record) -> bool) {
-        if !fault_injection::is_enabled("archive-cut-admits-skipped-batches") {
-            self.pauses.defer_while(|| self.records.inspect(slot, &leaves_gap).unwrap_or(true)).await;
-        }
+        self.pauses.defer_while(|| self.records.inspect(slot, &leaves_gap).unwrap_or(true)).await;
     }
 
     /// Prefetches the record and the objects that are needed to answer a Paxos message from the slot's leader. Later messages

@@ -1,7 +1,6 @@
 //! Finds and waits for undecided batches. Their writes may have been acknowledged, but are not in the local objects yet.
 
 use super::Acceptor;
-use crate::fault_injection;
 use crate::replica::error::ReplicaError;
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
@@ -120,9 +119,7 @@ impl Acceptor {
     /// If an undecided batch writes a key, waits until that batch is decided or replaced.
     pub(in crate::replica) async fn wait_until_key_is_decided(&self, key: &[u8]) -> Result<(), ReplicaError> {
         let slot = slot(key);
-        let skips_wait = fault_injection::is_enabled("reads-ignore-intents")
-            && self.records.inspect(slot, Record::condition)?.is_some();
-        if self.records.may_be_undecided(slot) && !skips_wait {
+        if self.records.may_be_undecided(slot) {
             let undecided = || Ok(self.undecided_item(slot, key)?.map(|(id, _)| id));
             // Boxed to keep the futures of all reads small.
             Box::pin(self.wait_while_undecided(slot, Instant::now() + self.undecided_timeout, undecided)).await?;

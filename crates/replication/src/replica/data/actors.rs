@@ -3,12 +3,10 @@
 //! An actor consists of the node's incarnation and a unique number, the *birth*. A node starts a new actor for a key whenever the
 //! local copy may lack the latest counter of the node's previous actor. That is the case if the key is missing, if the actor is from
 //! before a restart, or if the key may have been dropped and received again. For example, a node may crash after it has sent a write
-//! to peers, but before it has synced the write. If it kept its actor, its next write would get the same dot. The `fault_injection`
-//! branches plant such bugs, to check that tests detect them.
+//! to peers, but before it has synced the write. If it kept its actor, its next write would get the same dot.
 //!
 //! A node also needs one actor for each sibling that it has coordinated, so that a client's context can cover only that client's value.
 
-use crate::fault_injection;
 use crate::storage::{ActorIds, Committer, EngineError};
 use dynamo::object::{Actor, Context, Object};
 use dynamo::token::{SLOTS, Token};
@@ -68,19 +66,10 @@ impl Actors {
             self.invalidate_returned(token, local, context.iter());
         }
         let reusable = local.and_then(|local| {
-            let is_covered = |actor| {
-                context.is_none_or(|context| local.is_actor_covered(actor, context))
-                    || fault_injection::is_enabled("put-context-covers-unseen-values")
-            };
+            let is_covered = |actor| context.is_none_or(|context| local.is_actor_covered(actor, context));
             local.own_actor(self.incarnation, |actor| self.is_trusted(token, actor) && is_covered(actor))
         });
-        match reusable {
-            Some(actor) if !fault_injection::is_enabled("actor-for-each-write") => actor,
-            _ if fault_injection::is_enabled("dot-reuse-after-volume-loss") => {
-                Actor { incarnation: self.incarnation, birth: 1 }
-            }
-            _ => self.new_actor(),
-        }
+        reusable.unwrap_or_else(|| self.new_actor())
     }
 
     /// Returns an actor that has written no key yet.
@@ -98,8 +87,7 @@ impl Actors {
     fn is_trusted(&self, token: Token, actor: Actor) -> bool {
         let floor = self.slot_floors.get(usize::from(token.slot()));
         let floor = floor.map_or(0, |floor| floor.load(Ordering::Acquire)).max(self.floor());
-        (actor.birth >= floor && self.actor_ids.is_from_this_process(actor.birth))
-            || fault_injection::is_enabled("dot-reuse-after-crash")
+        actor.birth >= floor && self.actor_ids.is_from_this_process(actor.birth)
     }
 
     /// Stops reusing an actor of this node if the version vector `incoming` has dots from that actor that the local copy lacks.
@@ -117,7 +105,7 @@ impl Actors {
             actor.incarnation == self.incarnation
                 && counter > local.map_or(0, |local| local.counter_of(actor))
                 && self.is_trusted(token, actor)
-        }) && !fault_injection::is_enabled("dot-reuse-after-collection");
+        });
         if let Some(floor) = self.slot_floors.get(usize::from(token.slot())).filter(|_| has_returned) {
             floor.fetch_max(self.actor_ids.next(), Ordering::AcqRel);
         }

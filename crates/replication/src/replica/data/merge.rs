@@ -2,7 +2,6 @@
 
 use super::ObjectStore;
 use super::write::new_value;
-use crate::fault_injection;
 use crate::replica::error::ReplicaError;
 use crate::replica::grace_period::OperationGuard;
 use crate::replica::storage_key::{temporary_key, token_and_key};
@@ -102,7 +101,7 @@ impl ObjectStore {
         placement_epoch: u64,
     ) -> Result<Option<Submitted>, ReplicaError> {
         let object = Object::decode(incoming.clone())?;
-        if object.is_transactional() && !fault_injection::is_enabled("archive-cut-admits-repairs") {
+        if object.is_transactional() {
             self.pauses.defer_while(|| true).await;
         }
         let (purpose, is_pulled) = match origin {
@@ -163,22 +162,8 @@ impl ObjectStore {
         if let Some(stored) = local.max_timestamp().filter(|&stored| Some(stored) > object.max_timestamp()) {
             self.clock.record_if_ahead(stored);
         }
-        let mut merged = local.merge(object);
-        // The next two blocks are deliberate bugs that tests can enable, to verify that they detect them.
-        if fault_injection::is_enabled("merge-drops-sibling") && local.max_timestamp() < object.max_timestamp() {
-            merged = object.clone();
-        }
-        if let Some(change) = fault_injection::after_merge(&local, object) {
-            let context = self.timestamper.transaction_write_context(
-                self.transaction_actor(),
-                &mut self.clock.stopped(),
-                merged.max_timestamp(),
-            );
-            let changed = merged.change(&change, context);
-            merged = changed.0.unwrap_or(merged);
-        }
         // The merge may have restored version vector entries that were recently pruned, so prune them again.
-        merged = self.recently_pruned.reapply(key, merged).without_lost_overwrites();
+        let merged = self.recently_pruned.reapply(key, local.merge(object)).without_lost_overwrites();
         if merged == local {
             return Ok(None);
         }

@@ -14,7 +14,6 @@ mod write;
 pub use read::LocalRead;
 pub use write::{CoordinatedWrite, OnTransactionalKey};
 
-use crate::fault_injection;
 use crate::replica::error::ReplicaError;
 use crate::replica::flush::Flushes;
 use crate::replica::observers::Observers;
@@ -124,10 +123,8 @@ impl ObjectStore {
     pub(super) fn admit(&self, token: Token, placement_epoch: u64) -> Result<(), ReplicaError> {
         match self.ring.with_current(|installed| placement_epoch.cmp(&installed.view.placement_epoch(token))) {
             None | Some(Ordering::Greater) => Err(ReplicaError::RingBehind),
-            Some(Ordering::Less) if !fault_injection::is_enabled("stale-epoch-accepted") => {
-                Err(ReplicaError::RingChanged)
-            }
-            Some(Ordering::Less | Ordering::Equal) => Ok(()),
+            Some(Ordering::Less) => Err(ReplicaError::RingChanged),
+            Some(Ordering::Equal) => Ok(()),
         }
     }
 

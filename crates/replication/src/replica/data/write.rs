@@ -1,7 +1,6 @@
 //! Applies a client's plain write on its coordinator: gives it a dot and a timestamp, and discards the values that it replaces.
 
 use super::ObjectStore;
-use crate::fault_injection;
 use crate::replica::error::ReplicaError;
 use crate::replica::storage_key::temporary_key;
 use crate::replica::summary::ObjectStats;
@@ -145,10 +144,8 @@ impl ObjectStore {
         }
         // Advance the clock past the write's timestamp.
         self.clock.observe(timestamp);
-        let is_overwrite = (write.causality == Causality::Overwrite
-            || fault_injection::is_enabled("context-writes-marked-as-overwrites"))
-            && self.ring.data_level() >= DATA_LEVEL_MARKED_OVERWRITES
-            && !fault_injection::is_enabled("overwrites-not-marked");
+        let is_overwrite =
+            write.causality == Causality::Overwrite && self.ring.data_level() >= DATA_LEVEL_MARKED_OVERWRITES;
         let value =
             Value { timestamp, expires_at_ms: write.expires_at_ms, payload: write.payload.clone(), is_overwrite };
         let actor = match token {

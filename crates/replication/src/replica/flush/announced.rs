@@ -4,7 +4,6 @@
 //! with timestamps up to that time are deleted. If transactions ran between the two phases, a frequently updated key could survive
 //! the flush: an `INCR` would read the old value, and write the result with a timestamp after the flush time.
 
-use crate::fault_injection;
 use annulus_store::database::Database;
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -50,9 +49,6 @@ impl AnnouncedFlushes {
 
     /// Waits for the flushes announced so far that affect any of these keys.
     pub(super) async fn wait<'a>(&self, keys: impl Iterator<Item = &'a Bytes> + Clone) {
-        if fault_injection::is_enabled("transaction-ignores-announced-flush") {
-            return;
-        }
         let is_relevant = |announcement: &&Announcement| {
             announcement.database.is_none_or(|flushed| keys.clone().any(|key| Database::of_key(key) == flushed))
         };

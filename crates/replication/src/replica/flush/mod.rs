@@ -9,7 +9,6 @@
 mod announced;
 mod hidden;
 
-use crate::fault_injection;
 use crate::replica::error::ReplicaError;
 use crate::replica::observers::Observers;
 use crate::replica::summary::{Counters, ObjectStats};
@@ -116,7 +115,7 @@ impl Flushes {
     /// `sent_version`, which the caller initializes to zero.
     #[must_use]
     pub fn times_if_changed(&self, sent_version: &mut u64) -> Vec<u64> {
-        if self.version() == *sent_version || fault_injection::is_enabled("flush-not-propagated") {
+        if self.version() == *sent_version {
             return Vec::new();
         }
         // Take the lock, so that the result includes all databases that were flushed together.

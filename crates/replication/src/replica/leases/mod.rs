@@ -23,7 +23,6 @@ mod unreplicated;
 
 pub use unreplicated::Unreplicated;
 
-use crate::fault_injection;
 use crate::storage::RollbackMark;
 use dynamo::ranking::Ranking;
 use dynamo::token::SLOTS;
@@ -130,10 +129,7 @@ impl ReadLeases {
         granted.retain(|_, lease| {
             lease.until + if lease.revoking > 0 { DENIAL_PERIOD } else { Duration::ZERO } >= now
         });
-        // Fault injection enables deliberate bugs, to prove that the tests detect them.
-        let new_id =
-            || if fault_injection::is_enabled("lease-id-reused-after-expiry") { 0 } else { rand::random() };
-        let new_lease = || GrantedLease { id: new_id(), until: now, slots: SlotSet::default(), revoking: 0 };
+        let new_lease = || GrantedLease { id: rand::random(), until: now, slots: SlotSet::default(), revoking: 0 };
         let lease = granted.entry(holder).or_insert_with(new_lease);
         if lease.revoking > 0 {
             return None;
@@ -295,9 +291,7 @@ impl ReadLeases {
     pub fn drop_slot(&self, slot: u16) {
         for lease in &mut self.held.lock().0 {
             lease.slots.remove(slot);
-            if !fault_injection::is_enabled("late-grant-restores-dropped-lease") {
-                lease.request.slots.remove(slot);
-            }
+            lease.request.slots.remove(slot);
         }
     }
 
@@ -334,9 +328,7 @@ impl HeldLeases {
 
 impl HeldLease {
     fn is_valid(&self, state: HolderState, now: Instant) -> bool {
-        now < self.until
-            && self.state.epoch == state.epoch
-            && (self.state.mark == state.mark || fault_injection::is_enabled("lease-ignores-failed-commits"))
+        now < self.until && self.state.epoch == state.epoch && self.state.mark == state.mark
     }
 
     /// Suppresses further requests until the grantor replies, or until its reply would be too late to use.

@@ -5,7 +5,6 @@ mod future_timestamps;
 pub(crate) use future_timestamps::SKEW_TOLERANCE_MS;
 
 use crate::clock::{SystemClock, WallClock};
-use crate::fault_injection;
 use crate::ring_state::RingState;
 use dynamo::hlc::{Clock, Hlc};
 use dynamo::object::Object;
@@ -67,8 +66,7 @@ impl NodeClock {
 
     /// Advances the hybrid logical clock past another node's timestamp, so that later local timestamps are higher.
     pub fn observe(&self, timestamp: Hlc) {
-        let wall_ms =
-            if fault_injection::is_enabled("clock-jump-accepted") { timestamp.millis() } else { self.now_ms() };
+        let wall_ms = self.now_ms();
         self.logical.lock().observe(timestamp, wall_ms);
         self.future_timestamps.record(timestamp, wall_ms);
     }

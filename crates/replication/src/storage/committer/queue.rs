@@ -2,7 +2,6 @@
 //! Each call of `push` is a *submission*. Its changes are appended to the last group, or to a new group if the last one is full.
 
 use super::completion::{Completion, Submitted};
-use crate::fault_injection;
 use crate::storage::error::StorageError;
 use annulus_engine::{Mutation, check_keys};
 use smallvec::SmallVec;
@@ -87,10 +86,6 @@ impl Queue {
         group.changes.extend(changes);
         group.log.extend_from_slice(&log);
         group.permits.add(permits);
-        // A deliberate bug, to check that the tests detect it.
-        if fault_injection::is_enabled("ack-before-sync") {
-            return Submitted::completed(Ok(()));
-        }
         group.completion.wait()
     }
 
