@@ -38,7 +38,13 @@ async fn is_pruning_blocked_by(undecided: &[&'static str]) -> bool {
     let (key, stored_object) = ("key", object(&["1", "2", "3"]));
     let stored = replica
         .data
-        .merge(node.view.token(key.as_bytes()), key.as_bytes(), stored_object.clone(), node.view.epoch())
+        .merge(
+            &replica.grace_period_guard(),
+            node.view.token(key.as_bytes()),
+            key.as_bytes(),
+            stored_object.clone(),
+            node.view.epoch(),
+        )
         .await;
     stored.unwrap().unwrap().await.unwrap();
     let ballot_counter = 9;
@@ -139,7 +145,13 @@ async fn finds_transfer(node: &TestNode, is_wanted_leader: impl Fn(MemberIndex) 
         .parts
         .replica
         .data
-        .merge(view.token(&record), &record, object(&["note"]), view.epoch())
+        .merge(
+            &node.parts.replica.grace_period_guard(),
+            view.token(&record),
+            &record,
+            object(&["note"]),
+            view.epoch(),
+        )
         .now_or_never();
     let stored = stored.unwrap().unwrap().unwrap();
     let collecting = tokio::spawn(collector.clone().run());
