@@ -159,6 +159,21 @@ tests:
             exp_annotations:
               summary: "shop/demo: no changes have been archived for 6m 0s"
               runbook_url: "runbook#annulusarchivebehind"
+  # An invariant has failed before the first scrape.
+  - interval: 1m
+    input_series:
+      - series: 'annulus_invariant_failures_total{namespace="shop",pod="demo-0",invariant="WriteIsLatest"}'
+        values: "1x5"
+      - series: 'annulus_invariant_failures_total{namespace="shop",pod="demo-1",invariant="WriteIsLatest"}'
+        values: "0x5"
+    alert_rule_test:
+      - eval_time: 2m
+        alertname: AnnulusInvariantFailed
+        exp_alerts:
+          - exp_labels: {severity: critical, namespace: shop, pod: demo-0, invariant: WriteIsLatest}
+            exp_annotations:
+              summary: "shop/demo-0: the internal invariant WriteIsLatest has failed. Take a backup, and report this bug"
+              runbook_url: "runbook#annulusinvariantfailed"
   # Garbage collection is blocked from minute 10 on. The clock of demo-1 is two seconds behind.
   - interval: 1m
     input_series:

@@ -8,6 +8,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 	"time"
 )
 
@@ -61,11 +62,23 @@ func (s scenario) run(ctx context.Context, directory string) error {
 	s.system.stop()
 	logs, _ := filepath.Glob(filepath.Join(data, "*.log"))
 	for _, log := range logs {
+		r.fail(checkInvariants(log))
 		r.fail(os.Rename(log, filepath.Join(directory, filepath.Base(log))))
 	}
 	r.fail(errors.Join(os.RemoveAll(data), r.saveTimeline()))
 	r.print(s)
 	return r.result(s)
+}
+
+// checkInvariants fails if a node has logged a failed invariant. Unlike the metric, the log outlives the process.
+func checkInvariants(log string) error {
+	text, err := os.ReadFile(log)
+	for line := range strings.Lines(string(text)) {
+		if strings.Contains(line, "an invariant has failed") {
+			return fmt.Errorf("%s: %s", filepath.Base(log), strings.TrimSpace(line))
+		}
+	}
+	return err
 }
 
 func (s scenario) runLoadAndFaults(ctx context.Context, r *report) error {

@@ -124,6 +124,7 @@ fn modules_depend_only_on_lower_layers() -> anyhow::Result<()> {
         (
             "../crates/replication/src",
             &[
+                "invariant",
                 "clock",
                 "net",
                 "storage",

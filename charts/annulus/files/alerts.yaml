@@ -57,6 +57,12 @@ alerts:
     for: 10m
     severity: critical
     summary: "{{ $labels.namespace }}/{{ $labels.pod }} cannot remove deleted and expired keys, and its disk will be full in {{ $value | humanizeDuration }}. Bring back or replace the unreachable node"
+  - alert: AnnulusInvariantFailed
+    # Not `increase`, which misses a failure before the first scrape. The alert lasts until the node restarts.
+    expr: annulus_invariant_failures_total > 0
+    for: 0m
+    severity: critical
+    summary: "{{ $labels.namespace }}/{{ $labels.pod }}: the internal invariant {{ $labels.invariant }} has failed. Take a backup, and report this bug"
   - alert: AnnulusClockSkew
     expr: abs(annulus_clock_skew_seconds) > 0.05
     for: 10m

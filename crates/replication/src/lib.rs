@@ -9,6 +9,7 @@
 
 pub mod clock;
 pub mod coordinator;
+pub mod invariant;
 pub mod net;
 pub mod peers;
 pub mod quorum;

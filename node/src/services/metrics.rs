@@ -6,6 +6,7 @@ use crate::parts::NodeParts;
 use crate::reclamation;
 use annulus_redis::database::Database;
 use annulus_redis::store::Overview;
+use annulus_replication::invariant;
 use annulus_replication::peers::Peers;
 use annulus_replication::replica::Replica;
 use annulus_replication::sync::{AntiEntropy, Puller};
@@ -151,6 +152,15 @@ impl NodeMetrics {
     }
 }
 
+fn encode_invariant_failures(encoder: &mut DescriptorEncoder) -> Result<(), fmt::Error> {
+    let help = "Failed checks of an internal invariant. Each indicates a bug or corrupt data";
+    let mut family = encoder.encode_descriptor("annulus_invariant_failures", help, None, MetricType::Counter)?;
+    for (invariant, failures) in invariant::failures() {
+        ConstCounter::new(failures).encode(family.encode_family(&[("invariant", format!("{invariant:?}"))])?)?;
+    }
+    Ok(())
+}
+
 impl fmt::Debug for NodeMetrics {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str("NodeMetrics")
@@ -199,6 +209,7 @@ impl Collector for NodeMetrics {
         }
         self.encode_databases(&mut encoder, &node.databases)?;
         self.encode_symptoms(&mut encoder)?;
+        encode_invariant_failures(&mut encoder)?;
         self.encode_times(&mut encoder)
     }
 }

@@ -419,6 +419,22 @@ impl Cluster {
         self.processes.ring.as_deref().context("no ring was published")
     }
 
+    /// Checks the logs, which unlike the metrics outlive the processes.
+    ///
+    /// # Errors
+    /// Fails if a node without a planted bug has reported a failed invariant.
+    pub fn check_invariants(&self) -> anyhow::Result<()> {
+        for node in self.nodes.iter().filter(|_| self.planted.is_none()) {
+            let log = std::fs::read(log_path(&self.directory, &node.name)).unwrap_or_default();
+            if let Some(line) =
+                String::from_utf8_lossy(&log).lines().find(|line| line.contains("an invariant has failed"))
+            {
+                anyhow::bail!("{}: {line}", node.name);
+            }
+        }
+        Ok(())
+    }
+
     /// Returns the last lines of a node's log.
     #[must_use]
     pub fn log_tail(&self, ordinal: usize) -> String {

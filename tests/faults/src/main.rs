@@ -144,7 +144,7 @@ async fn run_scenario(scenario: &Scenario, environment: &mut Environment) -> any
     let mut cluster =
         Cluster::start(environment, released_program.unwrap_or(&environment.program), directory.path(), networks)
             .await?;
-    let report = (scenario.run)(&mut cluster).await;
+    let report = (scenario.run)(&mut cluster).await.and_then(|report| cluster.check_invariants().map(|()| report));
     if report.is_err() {
         for ordinal in 0..scenario.nodes {
             eprintln!("node-{ordinal}'s log ends with\n{}", cluster.log_tail(ordinal));

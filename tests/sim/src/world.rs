@@ -94,6 +94,12 @@ pub fn run(scenario: Scenario, verbose: bool) -> Outcome {
     if PANICS.load(Ordering::Relaxed) > 0 {
         shared.report_violation("no-panic", String::from("a task has panicked"));
     }
+    // A planted bug must be found by a checker of what clients see.
+    if std::env::var_os("ANNULUS_PLANTED").is_none() {
+        for (invariant, failures) in annulus_replication::invariant::failures() {
+            shared.report_violation("invariants-hold", format!("{invariant:?} has failed {failures} times"));
+        }
+    }
     outcome(&shared, trace::now(), std::mem::take(&mut nemesis.counts))
 }
 

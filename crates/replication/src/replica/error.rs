@@ -1,5 +1,6 @@
 //! The errors of the local replica.
 
+use crate::invariant::Violation;
 use crate::storage::{EngineError, StorageError, Submitted};
 use dynamo::hlc::Hlc;
 use dynamo::object::CodecError;
@@ -43,6 +44,9 @@ pub enum ReplicaError {
     /// An object cannot be decoded. Nothing was stored.
     #[error("an object cannot be decoded: {0}")]
     Codec(#[from] CodecError),
+    /// The write would violate an invariant. Nothing was stored.
+    #[error(transparent)]
+    Violation(#[from] Violation),
     /// The engine cannot be read. Nothing was stored.
     #[error(transparent)]
     Engine(#[from] EngineError),

@@ -7,6 +7,7 @@
 //! A transaction's result is *backdated*: its timestamp is just after that of the value it read, not the time of its execution. A
 //! concurrent plain write that the transaction did not see is then ordered after the result, instead of being overwritten by it.
 
+use crate::invariant::Invariant;
 use crate::replica::error::ReplicaError;
 use crate::replica::flush::Flushes;
 use crate::replica::time::{NodeClock, SKEW_TOLERANCE_MS, millis};
@@ -97,14 +98,19 @@ impl Timestamper {
             stored.newest = stored.newest.max(undecided.unwrap_or_default());
         }
         // In the default mode, the sender leaves the choice of the timestamp to this replica.
-        if mode == TimestampMode::default() {
-            return Ok(Some(self.clock.write_timestamp(stored.newest)));
-        }
-        let (wall_ms, now) = (self.clock.now_ms(), self.clock.now());
-        if matches!(mode, TimestampMode::Proposed(timestamp) if timestamp.plus_ms(PROPOSAL_AGE_MAX_MS) < now) {
-            return Err(ReplicaError::TimestampRejected(now.max(stored.newest)));
-        }
-        self.decide(mode, &mut self.clock.logical(), wall_ms, stored)
+        let assigned = if mode == TimestampMode::default() {
+            Some(self.clock.write_timestamp(stored.newest))
+        } else {
+            let (wall_ms, now) = (self.clock.now_ms(), self.clock.now());
+            if matches!(mode, TimestampMode::Proposed(timestamp) if timestamp.plus_ms(PROPOSAL_AGE_MAX_MS) < now) {
+                return Err(ReplicaError::TimestampRejected(now.max(stored.newest)));
+            }
+            self.decide(mode, &mut self.clock.logical(), wall_ms, stored)?
+        };
+        Invariant::WriteIsLatest.require(assigned.is_none_or(|assigned| assigned > stored.newest))?;
+        Invariant::ProposedTimestampIsKept
+            .require(!matches!(mode, TimestampMode::Proposed(proposed) if assigned != Some(proposed)))?;
+        Ok(assigned)
     }
 
     /// Returns the write context for a transaction's actor. Its timestamp comes from a [stopped clock](NodeClock::stopped),

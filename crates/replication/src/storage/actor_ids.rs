@@ -2,6 +2,7 @@
 //! the node's incarnation and a *birth*: a number that is unique within its data directory. The high bits of a birth are its *series*,
 //! and the low bits are a counter.
 
+use crate::invariant::Invariant;
 use annulus_engine::{Engine, EngineError, Keyspace, Mutation};
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -123,6 +124,7 @@ impl ActorIds {
     }
 
     fn switch_to(&self, next_series: u64, used_series: &mut Vec<u64>) {
+        Invariant::BirthSeriesIncrease.check(Some(&next_series) > used_series.last());
         used_series.push(next_series);
         // Other threads may already have counted past the start of `next_series`. Use the maximum, so that `next` never decreases.
         self.next.fetch_max(next_series << self.counter_bits, Ordering::AcqRel);

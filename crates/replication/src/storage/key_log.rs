@@ -12,6 +12,7 @@
 //! header = first:u64  end:u64  runs:u8  (run:u64  end:u64)*  (incarnation:u128  epoch:u64)*   the last run may have grown since
 //! ```
 
+use crate::invariant::Invariant;
 use annulus_engine::{Engine, EngineError, Keyspace, Mutation, ScanRange};
 use annulus_proto::v1::KeyLogMark;
 use annulus_store::hidden_keys::is_archived;
@@ -217,6 +218,7 @@ impl KeyLog {
 
     pub(super) fn committed(&self, Appended { end, version }: Appended) {
         let mut state = self.0.lock();
+        Invariant::KeyLogNeverGoesBack.check(end.position >= state.durable_end.position);
         (state.durable_end, state.durable_version) = (end, version);
     }
 

@@ -16,6 +16,7 @@ use super::placement::SlotPlacement;
 use super::request::{OTHER_SLOTS_MAX, QueuedTransaction, Reply};
 use super::run::{ReadFrom, Run};
 use super::{Body, Transactions, extra_timeout, uncertain};
+use crate::invariant::Invariant;
 use crate::quorum::attempt::AttemptError;
 use crate::replica::{FlushVersion, ReplicaError};
 use crate::storage::Work;
@@ -155,7 +156,7 @@ impl Transactions {
                 prepared.await.map_err(BallotError::Blocked)?;
             }
             None if other_writes.is_empty() => {}
-            None => return Err(RequestError::Invalid(String::from("a key was written without its lock")).into()),
+            None => return Err(RequestError::Invalid(Invariant::WrittenSlotsAreLocked.fail().to_string()).into()),
         }
         // This node may have been paused since the transactions executed.
         if batch.requests.iter().zip(&replies).any(is_abandoned) {

@@ -9,6 +9,7 @@ use super::error::BallotError;
 use super::leader::Leader;
 use super::leaders::{is_me, leader_of, leader_while_disk_full};
 use super::{Transactions, back_off};
+use crate::invariant::Invariant;
 use crate::quorum::attempt::AttemptError;
 use crate::quorum::codec::decode_object;
 use crate::quorum::forward::error_from_failure;
@@ -32,7 +33,9 @@ pub(super) struct Outcomes(Mutex<VecDeque<(CommitCondition, bool)>>);
 impl Outcomes {
     pub(super) fn record(&self, condition: CommitCondition, is_committed: bool) {
         let mut outcomes = self.0.lock();
-        if outcomes.iter().all(|(cached, _)| *cached != condition) {
+        if let Some((_, was_committed)) = outcomes.iter().find(|(cached, _)| *cached == condition) {
+            Invariant::OutcomeNeverChanges.check(*was_committed == is_committed);
+        } else {
             outcomes.truncate(OUTCOMES_MAX - 1);
             outcomes.push_front((condition, is_committed));
         }

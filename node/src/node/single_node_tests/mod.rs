@@ -6,6 +6,7 @@ mod disk_full;
 mod failed_commits;
 mod flush;
 mod in_flight;
+mod invariants;
 mod leaving;
 mod moved;
 mod omitted;

@@ -13,6 +13,7 @@ mod records;
 mod stored_replies;
 mod undecided;
 
+use crate::invariant::Invariant;
 use crate::replica::data::{Foundation, ObjectStore};
 use crate::replica::error::ReplicaError;
 use crate::replica::flush::Flushes;
@@ -173,6 +174,8 @@ impl Acceptor {
         Conditions { keys, needs_previous_batch }: Conditions<'_>,
         placement_epoch: u64,
     ) -> Result<(Answer, Option<Submitted>), ReplicaError> {
+        Invariant::IntentHasOtherHome
+            .require(proposal.condition.is_none_or(|condition| condition.home != slot))?;
         let bytes: usize = proposal.items.iter().chain(&proposal.previous_writes).map(bytes_of).sum();
         // A batch without writes counts as empty despite its receipts, so that a full disk does not prevent a takeover.
         let bytes = if bytes == 0 { 0 } else { bytes + proposal.receipts.len() };
@@ -261,8 +264,11 @@ impl Acceptor {
             placement_epoch
                 .map_or(Ok(()), |placement_epoch| self.data.admit(slot_token(slot), placement_epoch))?;
             let mut record = decode(current.clone())?;
-            let undecided_before = record.undecided();
+            let (undecided_before, promised_before) = (record.undecided(), record.promised());
+            Invariant::UndecidedSlotIsFlagged
+                .check(undecided_before.is_none() || self.records.may_be_undecided(slot));
             let (items, result) = change(&mut record)?;
+            Invariant::PromiseNeverDecreases.require(record.promised() >= promised_before)?;
             is_decided = record.undecided().is_none();
             // Tasks that wait for the previously undecided batch can continue if it was decided or replaced.
             is_wait_over = undecided_before.is_some_and(|before| record.undecided() != Some(before));

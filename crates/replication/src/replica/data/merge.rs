@@ -2,6 +2,7 @@
 
 use super::ObjectStore;
 use super::write::new_value;
+use crate::invariant::Invariant;
 use crate::replica::error::ReplicaError;
 use crate::replica::grace_period::OperationGuard;
 use crate::replica::storage_key::{temporary_key, token_and_key};
@@ -196,6 +197,7 @@ impl ObjectStore {
             let object = Object::decode(incoming.clone())?;
             timestamps.push(object.max_timestamp());
             let Some((token, key)) = token_and_key(storage_key) else { return Ok(None) };
+            Invariant::AppliedKeyIsInSlot.check(token.slot() == slot);
             Ok::<_, ReplicaError>(self.merged(token, key, current, incoming, &object)?)
         };
         let changed = records.update_with(record_key, &self.table, reservation, change_record, merge)?;

@@ -1,6 +1,7 @@
 //! Applies a client's plain write on its coordinator: gives it a dot and a timestamp, and discards the values that it replaces.
 
 use super::ObjectStore;
+use crate::invariant::Invariant;
 use crate::replica::error::ReplicaError;
 use crate::replica::storage_key::temporary_key;
 use crate::replica::summary::ObjectStats;
@@ -78,8 +79,7 @@ impl ObjectStore {
             Ok::<_, ReplicaError>((Some(new_value(key, before, &result.object, result.encoded.clone())), result))
         })?;
         self.observers.change_tracker.record(key);
-        // The closure always stores a value, so `durable` is never `None`, and this error cannot occur.
-        Ok((written, durable.ok_or(ReplicaError::RingChanged)?))
+        Ok((written, durable.ok_or_else(|| Invariant::WriteHasCommit.fail())?))
     }
 
     /// Coordinates a write for a key that this node does not replicate. Nothing is read or stored locally, so the write becomes a
@@ -164,7 +164,9 @@ impl ObjectStore {
             self.siblings_refused.fetch_add(1, Ordering::Relaxed);
             return Err(ReplicaError::TooManySiblings { siblings: before.sibling_count() });
         }
-        let context = replaced.after_write(Dot { actor, counter: object.counter_of(actor) });
+        let counter = object.counter_of(actor);
+        Invariant::WriteRaisesCounter.require(counter > before.counter_of(actor))?;
+        let context = replaced.after_write(Dot { actor, counter });
         Ok(CoordinatedWrite { object, encoded, written: Written { timestamp, context, existed } })
     }
 }

@@ -7,6 +7,7 @@
 
 use super::database_counters::{DatabaseCounters, decode_count};
 use super::index::Position;
+use crate::invariant::Invariant;
 use annulus_store::database::Database;
 use annulus_store::hidden_keys::transfer_due_at_ms;
 use annulus_store::{PageKey, is_page, referenced_collections};
@@ -246,7 +247,8 @@ impl Counters {
         if let Some(database) = self.databases.get(usize::from(charged)) {
             database.add_bytes(delta.bytes);
         }
-        counters.items.fetch_add(delta.items, Ordering::Relaxed);
+        let items = counters.items.fetch_add(delta.items, Ordering::Relaxed) + delta.items;
+        Invariant::ItemCountIsNotNegative.check(items >= 0);
         counters.bytes.fetch_add(delta.bytes, Ordering::Relaxed);
         counters.dead.fetch_add(delta.dead, Ordering::Relaxed);
         if let Some(due_ms) = delta.due_ms {
