@@ -174,9 +174,10 @@ page: ## Test the ring page in a real browser: idle, while data moves, and with 
 	tests/page/run.sh
 
 .PHONY: reference
-reference: ## Regenerate docs/reference from the binaries
+reference: ## Regenerate docs/reference from the binaries, and the record of the commands' properties
 	$(BUILD) -q $(PROGRAMS)
 	WRITE_REFERENCE=1 $(TEST) -q --test processes reference::
+	WRITE_REFERENCE=1 $(TEST) -q --lib execute::properties::
 
 .PHONY: charts-check
 charts-check: ## Lint the chart and test its alerts, with Helm 3 and 4

@@ -111,9 +111,7 @@ pub trait CommandStore: Send + Sync + 'static {
 pub trait KeyValue: CommandStore {
     /// Reads a key without waiting, if this node may serve it from its local copy. Otherwise returns `None`, and the caller
     /// must use [`get`](CommandStore::get).
-    fn try_get(&self, _key: &Bytes, _options: Consistency) -> Option<Object> {
-        None
-    }
+    fn try_get(&self, key: &Bytes, options: Consistency) -> Option<Object>;
 
     /// Like [`get`](CommandStore::get), and also reports whether fallbacks have responded.
     async fn find(&self, key: Bytes, options: Consistency) -> Result<Found, RequestError>;
@@ -122,18 +120,14 @@ pub trait KeyValue: CommandStore {
     /// which only reads the key.
     fn read_remotely(
         &self,
-        _key: Bytes,
-        _options: Consistency,
-        _command: &dyn Fn() -> Bytes,
-    ) -> Option<BoxFuture<'_, Result<ReadOutcome, RequestError>>> {
-        None
-    }
+        key: Bytes,
+        options: Consistency,
+        command: &dyn Fn() -> Bytes,
+    ) -> Option<BoxFuture<'_, Result<ReadOutcome, RequestError>>>;
 
     /// Makes all nodes hide the current contents of one database, or of all databases for `None`. Returns `false` if keys
     /// may remain. The caller then has to delete them one by one.
-    async fn flush(&self, _database: Option<Database>) -> Result<bool, RequestError> {
-        Ok(false)
-    }
+    async fn flush(&self, database: Option<Database>) -> Result<bool, RequestError>;
 
     /// Reads keys, runs a program over them and stores its writes, atomically and in isolation from other transactions. It needs a majority
     /// of the replicas of each hash slot. Returns the program's reply.
@@ -156,29 +150,21 @@ pub trait KeyValue: CommandStore {
         keys: Vec<Bytes>,
         program: Bytes,
         options: Consistency,
-    ) -> Result<Bytes, RequestError> {
-        self.transact(keys, program, options).await
-    }
+    ) -> Result<Bytes, RequestError>;
 
     /// Runs a program on this node, and stores nothing.
     async fn run_on_snapshot(&self, program: &Bytes, snapshot: Snapshot) -> Result<ProgramOutcome, RequestError>;
 
     /// Adds a blocked client, as in `BLPOP`, to the wait queue of each awaited key. Returns a future that completes when the client
     /// is woken. Returns `None` if no node maintains a queue, so that the client has to poll.
-    fn join_wait_queues(
-        &self,
-        _awaited: &[AwaitedKey],
-        _position: WaitPosition,
-    ) -> Option<BoxFuture<'static, ()>> {
-        None
-    }
+    fn join_wait_queues(&self, awaited: &[AwaitedKey], position: WaitPosition) -> Option<BoxFuture<'static, ()>>;
 
     /// Removes a client from the wait queues.
-    fn leave_wait_queues(&self, _awaited: &[AwaitedKey], _position: WaitPosition) {}
+    fn leave_wait_queues(&self, awaited: &[AwaitedKey], position: WaitPosition);
 
     /// Tells all reachable nodes which keyspace events this node's clients subscribe to, whether any client uses
     /// `CLIENT TRACKING … BCAST`, and which event classes are enabled. Returns once those nodes have received the announcement.
-    async fn announce_listeners(&self) {}
+    async fn announce_listeners(&self);
 
     /// Returns the channels or patterns that have subscribers on any reachable node, each with its number of subscribers.
     ///
@@ -194,9 +180,7 @@ pub trait KeyValue: CommandStore {
 
     /// Returns the [`CLIENT LIST`](Broker::list_clients) of every other reachable node. Returns nothing if `client` is the address
     /// of a cluster-aware client, which queries every node itself.
-    async fn clients_of_other_nodes(&self, _filter: &[Bytes], _client: Option<IpAddr>) -> Vec<String> {
-        Vec::new()
-    }
+    async fn clients_of_other_nodes(&self, filter: &[Bytes], client: Option<IpAddr>) -> Vec<String>;
 
     /// Returns the Pub/Sub broker, which holds the subscriptions of this node's clients.
     fn broker(&self) -> Arc<Broker>;
@@ -204,29 +188,21 @@ pub trait KeyValue: CommandStore {
     /// Returns this node's samples of requests.
     fn hot_keys(&self) -> &Arc<HotKeys>;
 
-    /// Returns this node's cache of scripts. The default suits a store without other nodes, whose front end calls this once.
-    fn script_cache(&self) -> Arc<ScriptCache> {
-        Arc::default()
-    }
+    /// Returns this node's cache of scripts.
+    fn script_cache(&self) -> Arc<ScriptCache>;
 
     /// Copies a script into this node's cache, if another reachable node has it.
-    async fn fetch_script(&self, _digest: Digest) {}
+    async fn fetch_script(&self, digest: Digest);
 
     /// Empties this node's script cache, and those of all other nodes. Unreachable nodes empty theirs when they return.
-    async fn flush_scripts(&self, cache: &ScriptCache) {
-        cache.flush(cache.next_flush_ms(self.now_ms()));
-    }
+    async fn flush_scripts(&self, cache: &ScriptCache);
 
     /// Returns the registry of watched keys, if the store garbage-collects tombstones.
-    fn watchers(&self) -> Option<Arc<Watchers>> {
-        None
-    }
+    fn watchers(&self) -> Option<Arc<Watchers>>;
 
     /// Whether clients that use [`CLIENT TRACKING`](Broker::has_tracking_clients) are notified of all changed keys, whichever node
     /// changed them.
-    fn tracks_all_changes(&self) -> bool {
-        false
-    }
+    fn tracks_all_changes(&self) -> bool;
 
     /// Replaces the values of `replaced`, the result of a quorum read, with siblings in the order of `values`. Only their payloads and
     /// expiries are used.
@@ -248,7 +224,9 @@ pub trait KeyValue: CommandStore {
         after: Option<Bytes>,
         items_max: usize,
         options: Consistency,
-    ) -> Result<ScanPage, RequestError>;
+    ) -> Result<ScanPage, RequestError> {
+        self.scan_filtered(partition, after, items_max, &ScanFilter::default(), options).await
+    }
 
     /// Like [`scan`](KeyValue::scan), but may omit the keys that the filter does not select.
     async fn scan_filtered(
@@ -256,22 +234,16 @@ pub trait KeyValue: CommandStore {
         partition: u32,
         after: Option<Bytes>,
         items_max: usize,
-        _filter: &ScanFilter,
+        filter: &ScanFilter,
         options: Consistency,
-    ) -> Result<ScanPage, RequestError> {
-        self.scan(partition, after, items_max, options).await
-    }
+    ) -> Result<ScanPage, RequestError>;
 
     /// Returns which hash slots may contain keys of a database, or of any database for `None`, so that a scan can skip the others.
     /// Returns `None` if that is unknown.
-    async fn occupied_slots(&self, _database: Option<Database>, _options: Consistency) -> Option<Vec<bool>> {
-        None
-    }
+    async fn occupied_slots(&self, database: Option<Database>, options: Consistency) -> Option<Vec<bool>>;
 
     /// Estimates whether a database has few keys among many others, so that even a short scan should skip slots.
-    fn is_sparse(&self, _database: Database) -> bool {
-        false
-    }
+    fn is_sparse(&self, database: Database) -> bool;
 
     /// Returns the number of keys in a database across the cluster, as counted by the first responding replica of each partition.
     /// Tombstones are excluded, and expired keys count until they are garbage-collected. Returns `None` if a node of version 0.6.0 or
@@ -288,24 +260,16 @@ pub trait KeyValue: CommandStore {
 
     /// If key eviction is falling behind or the clock is in doubt, returns a future that a client's write must await first. The wait
     /// is bounded.
-    fn write_delay(&self) -> Option<BoxFuture<'static, ()>> {
-        None
-    }
+    fn write_delay(&self) -> Option<BoxFuture<'static, ()>>;
 
     /// Whether a replica of a stored key is sick, so that a read from all replicas may be slow.
-    fn has_sick_replica(&self, _key: &[u8]) -> bool {
-        false
-    }
+    fn has_sick_replica(&self, key: &[u8]) -> bool;
 
     /// Returns whether clients would be better served by another node.
-    fn health(&self) -> Health {
-        Health::Healthy
-    }
+    fn health(&self) -> Health;
 
     /// Returns this node's availability zone, if it is known.
-    fn zone(&self) -> Option<String> {
-        None
-    }
+    fn zone(&self) -> Option<String>;
 
     /// Returns the node status that `INFO` and `CLUSTER` report.
     fn overview(&self) -> Overview;

@@ -242,16 +242,6 @@ impl KeyValue for Dispatcher {
         self.coordinator.put_siblings(key, replaced, values, options).await
     }
 
-    async fn scan(
-        &self,
-        partition: u32,
-        after: Option<Bytes>,
-        items_max: usize,
-        options: Consistency,
-    ) -> Result<ScanPage, RequestError> {
-        self.coordinator.scan(partition, after, items_max, &ScanFilter::default(), options).await
-    }
-
     async fn scan_filtered(
         &self,
         partition: u32,

@@ -7,6 +7,8 @@ mod long_read;
 mod pipeline;
 pub(super) mod plan;
 mod program;
+#[cfg(test)]
+mod properties;
 mod remote_read;
 mod transaction;
 

@@ -126,7 +126,7 @@ fn parts(command: &Command) -> &[Command] {
 }
 
 /// Whether a command has the same effect and reply in a program as on its own.
-fn can_run_in_program(Command { spec, plan, arguments, .. }: &Command) -> bool {
+pub(super) fn can_run_in_program(Command { spec, plan, arguments, .. }: &Command) -> bool {
     matches!(plan, Plan::PerKey | Plan::Program)
         && matches!(spec.access, Access::Read | Access::Write)
         && !matches!(spec.id, Id::Watch | Id::Annulus)
@@ -139,7 +139,7 @@ fn is_concurrent_deletion(command: &Command, order: PipelineOrder) -> bool {
 }
 
 /// Whether a command runs as a transaction even on its own.
-fn is_transaction(Command { spec, arguments, .. }: &Command) -> bool {
+pub(super) fn is_transaction(Command { spec, arguments, .. }: &Command) -> bool {
     spec.access == Access::Write && !is_plain_write(spec.id, arguments)
 }
 

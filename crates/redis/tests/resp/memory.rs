@@ -8,12 +8,14 @@ use annulus_redis::broker::{Broker, Message, NameFilter, Subscription};
 use annulus_redis::clients::Endpoints;
 use annulus_redis::clients::metrics::FrontEndMetrics;
 use annulus_redis::config::Limits;
-use annulus_redis::database::Database;
+use annulus_redis::database::{Database, ScanFilter};
 use annulus_redis::hot_keys::HotKeys;
+use annulus_redis::script_cache::{Digest, ScriptCache};
 use annulus_redis::store::{
-    Causality, CommandStore, Consistency, KeyValue, ObjectBounds, Overview, ProgramOutcome, ProgramRunner,
-    RequestError, ScanPage, Snapshot, Write, Written,
+    AwaitedKey, Causality, CommandStore, Consistency, Health, KeyValue, ObjectBounds, Overview, ProgramOutcome,
+    ProgramRunner, ReadOutcome, RequestError, ScanPage, Snapshot, WaitPosition, Write, Written,
 };
+use annulus_redis::watchers::Watchers;
 use annulus_redis::{Acl, Runner, stored_classes};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use dynamo::hlc::Hlc;
@@ -21,11 +23,13 @@ use dynamo::object::{Actor, Change, Object, Outcome, Value, WriteContext};
 use dynamo::preference::MemberIndex;
 use dynamo::ring::{DATA_LEVEL_1, Member, Placement, Policy, Ring, RingView};
 use dynamo::token::{HashKey, first_token, last_token, slot};
+use futures::future::BoxFuture;
 use prometheus_client::registry::Registry;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::ops::Bound;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
+use std::sync::atomic::Ordering::SeqCst;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -381,7 +385,7 @@ impl KeyValue for MemoryStore {
         &self,
         subscription: Subscription,
         names: NameFilter,
-        _: Option<std::net::IpAddr>,
+        _: Option<IpAddr>,
         tenant: Bytes,
     ) -> BTreeMap<Bytes, u64> {
         self.broker.subscribers(subscription, &names, &tenant).into_iter().collect()
@@ -399,11 +403,12 @@ impl KeyValue for MemoryStore {
         self.reports_changes.load(SeqCst)
     }
 
-    async fn scan(
+    async fn scan_filtered(
         &self,
         partition: u32,
         after: Option<Bytes>,
         items_max: usize,
+        _: &ScanFilter,
         _: Consistency,
     ) -> Result<ScanPage, RequestError> {
         self.simulate(|| {
@@ -465,6 +470,78 @@ impl KeyValue for MemoryStore {
             unreachable: self.unreachable.lock().unwrap().clone(),
             ..Overview::default()
         }
+    }
+
+    // The other operations concern other nodes, or are optimizations.
+
+    fn read_remotely(
+        &self,
+        _: Bytes,
+        _: Consistency,
+        _: &dyn Fn() -> Bytes,
+    ) -> Option<BoxFuture<'_, Result<ReadOutcome, RequestError>>> {
+        None
+    }
+
+    async fn flush(&self, _: Option<Database>) -> Result<bool, RequestError> {
+        Ok(false)
+    }
+
+    async fn read_atomically(
+        &self,
+        keys: Vec<Bytes>,
+        program: Bytes,
+        options: Consistency,
+    ) -> Result<Bytes, RequestError> {
+        self.transact(keys, program, options).await
+    }
+
+    fn join_wait_queues(&self, _: &[AwaitedKey], _: WaitPosition) -> Option<BoxFuture<'static, ()>> {
+        None
+    }
+
+    fn leave_wait_queues(&self, _: &[AwaitedKey], _: WaitPosition) {}
+
+    async fn clients_of_other_nodes(&self, _: &[Bytes], _: Option<IpAddr>) -> Vec<String> {
+        Vec::new()
+    }
+
+    fn script_cache(&self) -> Arc<ScriptCache> {
+        Arc::default()
+    }
+
+    async fn fetch_script(&self, _: Digest) {}
+
+    async fn flush_scripts(&self, cache: &ScriptCache) {
+        cache.flush(cache.next_flush_ms(self.now_ms()));
+    }
+
+    fn watchers(&self) -> Option<Arc<Watchers>> {
+        None
+    }
+
+    async fn occupied_slots(&self, _: Option<Database>, _: Consistency) -> Option<Vec<bool>> {
+        None
+    }
+
+    fn is_sparse(&self, _: Database) -> bool {
+        false
+    }
+
+    fn write_delay(&self) -> Option<BoxFuture<'static, ()>> {
+        None
+    }
+
+    fn has_sick_replica(&self, _: &[u8]) -> bool {
+        false
+    }
+
+    fn health(&self) -> Health {
+        Health::Healthy
+    }
+
+    fn zone(&self) -> Option<String> {
+        None
     }
 }
 

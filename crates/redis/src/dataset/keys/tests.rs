@@ -4,23 +4,29 @@
 //! its own transaction. `put_difference` is also given the key's current value and expiry, and writes only what has changed.
 
 use super::*;
-use crate::broker::{self, Broker, NameFilter, Subscription};
+use crate::broker;
+use crate::broker::{Broker, NameFilter, Subscription};
 use crate::config::Limits;
+use crate::database::ScanFilter;
 use crate::execution::runner::Runner;
 use crate::hot_keys::HotKeys;
+use crate::script_cache::{Digest, ScriptCache};
 use crate::store::{
-    CommandStore, Consistency, Objects, Overview, ProgramOutcome, ProgramRunner, ScanPage, Snapshot, Write,
-    Written,
+    AwaitedKey, CommandStore, Consistency, Health, Objects, Overview, ProgramOutcome, ProgramRunner, ReadOutcome,
+    ScanPage, Snapshot, WaitPosition, Write, Written,
 };
 use crate::types::entry_id::EntryId;
 use crate::types::value::{Consumer, Entry, Field, Group, Pending, Stream};
+use crate::watchers::Watchers;
 use async_trait::async_trait;
 use dynamo::hlc::Hlc;
 use dynamo::object::{Actor, WriteContext};
 use dynamo::ring::{DATA_LEVEL_1, DATA_LEVEL_MAX, RingView};
 use dynamo::token::slot;
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -147,7 +153,7 @@ impl KeyValue for TransactionStore {
         &self,
         _: Subscription,
         _: NameFilter,
-        _: Option<std::net::IpAddr>,
+        _: Option<IpAddr>,
         _: Bytes,
     ) -> BTreeMap<Bytes, u64> {
         unimplemented!()
@@ -158,10 +164,6 @@ impl KeyValue for TransactionStore {
     }
 
     fn broker(&self) -> Arc<Broker> {
-        unimplemented!()
-    }
-
-    async fn scan(&self, _: u32, _: Option<Bytes>, _: usize, _: Consistency) -> Result<ScanPage, RequestError> {
         unimplemented!()
     }
 
@@ -184,6 +186,98 @@ impl KeyValue for TransactionStore {
     }
 
     fn overview(&self) -> Overview {
+        unimplemented!()
+    }
+
+    fn try_get(&self, _: &Bytes, _: Consistency) -> Option<Object> {
+        unimplemented!()
+    }
+
+    fn read_remotely(
+        &self,
+        _: Bytes,
+        _: Consistency,
+        _: &dyn Fn() -> Bytes,
+    ) -> Option<BoxFuture<'_, Result<ReadOutcome, RequestError>>> {
+        unimplemented!()
+    }
+
+    async fn flush(&self, _: Option<Database>) -> Result<bool, RequestError> {
+        unimplemented!()
+    }
+
+    async fn read_atomically(&self, _: Vec<Bytes>, _: Bytes, _: Consistency) -> Result<Bytes, RequestError> {
+        unimplemented!()
+    }
+
+    fn join_wait_queues(&self, _: &[AwaitedKey], _: WaitPosition) -> Option<BoxFuture<'static, ()>> {
+        unimplemented!()
+    }
+
+    fn leave_wait_queues(&self, _: &[AwaitedKey], _: WaitPosition) {
+        unimplemented!()
+    }
+
+    async fn announce_listeners(&self) {
+        unimplemented!()
+    }
+
+    async fn clients_of_other_nodes(&self, _: &[Bytes], _: Option<IpAddr>) -> Vec<String> {
+        unimplemented!()
+    }
+
+    fn script_cache(&self) -> Arc<ScriptCache> {
+        unimplemented!()
+    }
+
+    async fn fetch_script(&self, _: Digest) {
+        unimplemented!()
+    }
+
+    async fn flush_scripts(&self, _: &ScriptCache) {
+        unimplemented!()
+    }
+
+    fn watchers(&self) -> Option<Arc<Watchers>> {
+        unimplemented!()
+    }
+
+    fn tracks_all_changes(&self) -> bool {
+        unimplemented!()
+    }
+
+    async fn scan_filtered(
+        &self,
+        _: u32,
+        _: Option<Bytes>,
+        _: usize,
+        _: &ScanFilter,
+        _: Consistency,
+    ) -> Result<ScanPage, RequestError> {
+        unimplemented!()
+    }
+
+    async fn occupied_slots(&self, _: Option<Database>, _: Consistency) -> Option<Vec<bool>> {
+        unimplemented!()
+    }
+
+    fn is_sparse(&self, _: Database) -> bool {
+        unimplemented!()
+    }
+
+    fn write_delay(&self) -> Option<BoxFuture<'static, ()>> {
+        unimplemented!()
+    }
+
+    fn has_sick_replica(&self, _: &[u8]) -> bool {
+        unimplemented!()
+    }
+
+    fn health(&self) -> Health {
+        unimplemented!()
+    }
+
+    fn zone(&self) -> Option<String> {
         unimplemented!()
     }
 }
