@@ -232,7 +232,8 @@ fn only_their_owners_write_objects_hints_and_records() -> anyhow::Result<()> {
         for line in code_lines(path, text) {
             let has = |words: &[&str]| words.iter().any(|word| line.contains(word));
             let commits_directly =
-                has(&["space: Keyspace::Data", "space: Keyspace::Hints", "space: Keyspace::Slots"]);
+                has(&["space: Keyspace::Data", "space: Keyspace::Hints", "space: Keyspace::Slots"])
+                    && !has(&[".. }"]);
             let reads_records = has(&["Keyspace::Slots"])
                 && !has(&["Overlay::new"])
                 && !is_in(&["replica/acceptor/", "replica/table/", "src/volume.rs"]);

@@ -2,7 +2,7 @@
 //!
 //! The leader takes over with a prepare round, reads the key, and proposes a *batch*: the writes that one Paxos round decides.
 //! A key's `Object` is its value with a version vector. In a real node, `crates/replication/src/transactions/` sends the messages and
-//! `crates/replication/src/replica/transaction.rs` responds to them.
+//! `crates/replication/src/replica/acceptor/` responds to them.
 //!
 //! `cargo run -p dynamo --example write`
 

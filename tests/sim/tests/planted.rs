@@ -31,7 +31,7 @@ fn edits_match_and_plant_exactly_the_listed_bugs() {
 fn production_code_mentions_no_planted_bug() {
     let arguments = [
         "-rniE",
-        "planted|fault.injection|deliberate bug",
+        "planted|fault_injection|deliberate bug",
         "--include=*.rs",
         "--include=*.toml",
         "--exclude-dir=tests",

@@ -1,4 +1,4 @@
-//! `FLUSHDB` and `FLUSHALL`: every node hides the database's values up to a cutoff timestamp. See `replica/flushed.rs`.
+//! `FLUSHDB` and `FLUSHALL`: every node hides the database's values up to a cutoff timestamp. See `replica/flush/`.
 //!
 //! A flush has two phases. On `AnnounceFlush`, each node blocks transactions on the database and returns its clock. `Flush` then
 //! sets the cutoff to the latest of these clocks, and unblocks transactions.

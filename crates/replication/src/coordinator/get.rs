@@ -292,7 +292,6 @@ impl Coordinator {
 pub(super) fn read_quorum_size(installed: &InstalledRing, list: &[MemberIndex], options: Consistency) -> usize {
     let quorums = &installed.view.ring().quorums;
     // `for_list` returns `(r, w)`, scaled if the length of the list differs from the ring's replication factor.
-    let scaled = || quorums.for_list(list.len()).0;
-    let r = options.read.map_or_else(scaled, usize::from);
+    let r = options.read.map_or_else(|| quorums.for_list(list.len()).0, usize::from);
     r.clamp(1, list.len())
 }

@@ -92,8 +92,8 @@ impl<'a> WriteAttempt<'a> {
         route.start(may_coordinate, || peers.first_replica(self.installed, &route.placement.preference))
     }
 
-    /// Makes this attempt of a client's write, and any further ones. `corrections` is from before the write used the time. `stored` is set if the attempt has
-    /// already started its replication.
+    /// Makes this attempt of a client's write, and any further ones. `corrections` is from before the write used the time. `stored` is
+    /// set if the attempt has already started its replication.
     pub(super) async fn complete(
         self,
         corrections: ClockCorrections,

@@ -1,4 +1,4 @@
-//! Requests read leases from other replicas, grants them, and revokes them. `replica::read_leases` keeps their state.
+//! Requests read leases from other replicas, grants them, and revokes them. `replica::leases` keeps their state.
 //!
 //! A lease lets its *holder* serve reads of a hash slot from its local copy. The *grantor*, another replica, first compares
 //! checksums to verify that both have the same data in the slot. From then on, a write that the grantor has stored is not acknowledged

@@ -107,7 +107,7 @@ impl Timestamper {
             }
             self.decide(mode, &mut self.clock.logical(), wall_ms, stored)?
         };
-        Invariant::WriteIsLatest.require(assigned.is_none_or(|assigned| assigned > stored.newest))?;
+        Invariant::WriteIsLatest.require(assigned.is_none_or(|assigned| assigned >= stored.newest.next()))?;
         Invariant::ProposedTimestampIsKept
             .require(!matches!(mode, TimestampMode::Proposed(proposed) if assigned != Some(proposed)))?;
         Ok(assigned)

@@ -2,7 +2,7 @@
 //! anti-entropy checksums without a scan of the data.
 //!
 //! The log has one record for each commit, which describes how the commit changes those counters and checksums. The record is written
-//! atomically with the commit. `replica/ledger.rs` encodes the records, and `replica/checkpoint.rs` replays them.
+//! atomically with the commit. `replica/table/ledger.rs` encodes the records, and `replica/checkpoint.rs` replays them.
 
 use annulus_engine::{Keyspace, Mutation, ScanRange};
 use bytes::Bytes;

@@ -2,7 +2,7 @@
 //!
 //! A backup sends three steps to each node: `Pause`, `Take` and `Confirm` (see `annulus_backup`). During the brief *pause*, the
 //! node rejects new *intents*, the prepared writes of cross-slot transactions, so that no such transaction is captured halfway.
-//! `Take` may also start a *hold* (`replica/hold.rs`), which delays the acknowledgements of later writes until `Confirm`, at most briefly.
+//! `Take` may also start a *hold* (`replica/acceptor/hold.rs`), which delays the acknowledgements of later writes until `Confirm`, at most briefly.
 //! Later, the backup sends `Renew` to keep its snapshot, or `Release` to drop it.
 
 use super::handlers::ring_for_request;

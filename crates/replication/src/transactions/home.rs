@@ -10,6 +10,7 @@ use super::leaders::{is_me, leader_of};
 use super::lock::Age;
 use super::request::{OTHER_SLOTS_MAX, QueuedTransaction};
 use super::{Transactions, extra_timeout};
+use crate::invariant::Invariant;
 use crate::peers::{Caller, PeerError};
 use crate::quorum::codec::{decode_error, decode_object};
 use crate::quorum::forward::error_from_failure;
@@ -235,6 +236,7 @@ impl<'a> Locks<'a> {
             self.participants.iter().map(|&member| (member, empty.clone())).collect();
         for Item { key, object } in items {
             let request = self.leaders.get(&slot(&key)).and_then(|leader| requests.get_mut(leader));
+            Invariant::WrittenSlotsAreLocked.check(request.is_some());
             request.ok_or_else(|| Blocked::retry([slot(&key)]))?.items.push(KeyObject { key, object });
         }
         let steps = requests.into_iter().map(|(member, prepare)| (member, Step::Prepare(prepare))).collect();

@@ -44,7 +44,7 @@ pub(super) struct Leadership {
     pub(super) proposer: Option<Box<Proposer>>,
     /// Taken when the ballot started. A commit that fails later may have rolled back the ballot's writes.
     mark: RollbackMark,
-    /// The value of `Replica::rewind_count` when the ballot started.
+    /// The value of `NodeClock::rewind_count` when the ballot started.
     rewinds: u64,
     /// The ring epoch at the last comparison of the slot's lists with those of the ballot.
     ring_epoch: u64,

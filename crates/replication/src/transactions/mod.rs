@@ -10,7 +10,7 @@
 //! if the home slot commits. A leader that takes over during the commit asks the home slot for the [outcome].
 //!
 //! Clients get their replies once a quorum has accepted the batch. The batch is durable by then, even if its keys are not yet
-//! updated on disk, because a replica syncs the batch with its Paxos state before it accepts (`replica/transaction.rs`).
+//! updated on disk, because a replica syncs the batch with its Paxos state before it accepts (`replica/acceptor/`).
 
 mod batch;
 mod copies;

@@ -161,9 +161,9 @@ impl Transactions {
     }
 
     /// Responds to a leader as a replica of its slot. If the result includes a `Submitted` write, the caller must wait until that
-    /// write is durable before it sends the answer: see [`Replica::handle_message`].
+    /// write is durable before it sends the answer: see [`Acceptor::handle_message`].
     ///
-    /// [`Replica::handle_message`]: crate::replica::Replica::handle_message
+    /// [`Acceptor::handle_message`]: crate::replica::Acceptor::handle_message
     pub(super) async fn answer_as_replica(
         self: &Arc<Self>,
         slot: u16,

@@ -1,4 +1,4 @@
-//! Local reads under a lease from another replica, and writes that wait for the lease holder. See `replica::read_leases`.
+//! Local reads under a lease from another replica, and writes that wait for the lease holder. See `replica::leases`.
 //!
 //! The replica under test is node 1, and its peers 2 and 3 are mocks. The *holder* of a lease reads locally in those hash slots
 //! whose checksums match those of the *grantor*. A grantor names the holders in its reply to a write (`Store`), and the write then

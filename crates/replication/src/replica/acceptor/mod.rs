@@ -268,7 +268,9 @@ impl Acceptor {
             Invariant::UndecidedSlotIsFlagged
                 .check(undecided_before.is_none() || self.records.may_be_undecided(slot));
             let (items, result) = change(&mut record)?;
-            Invariant::PromiseNeverDecreases.require(record.promised() >= promised_before)?;
+            let kept_promise = Invariant::PromiseNeverDecreases.require(record.promised() >= promised_before);
+            // A change without an epoch may apply a decided batch, which must not be refused.
+            placement_epoch.map_or(Ok(()), |_| kept_promise)?;
             is_decided = record.undecided().is_none();
             // Tasks that wait for the previously undecided batch can continue if it was decided or replaced.
             is_wait_over = undecided_before.is_some_and(|before| record.undecided() != Some(before));

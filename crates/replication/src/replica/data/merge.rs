@@ -73,8 +73,8 @@ impl ObjectStore {
         self.merge_from(Origin::Pull(purpose), token, key, incoming, placement_epoch)
     }
 
-    /// Like [`Self::merge_under_callers_guard`], for a hint that a full disk has refused. It may use a part of the reserve, and an object that this node
-    /// already has needs no space.
+    /// Like [`Self::merge_under_callers_guard`], for a hint that a full disk has refused. It may use a part of the reserve, and an
+    /// object that this node already has needs no space.
     ///
     /// # Errors
     /// [`ReplicaError`]. Nothing is stored in that case.

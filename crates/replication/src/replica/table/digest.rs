@@ -110,7 +110,7 @@ impl Table {
         let mut missing: Vec<Bytes> = keys.into_iter().filter(is_missing).collect();
         // Adjacent keys share the index and filter blocks of the engine.
         missing.sort_unstable();
-        self.fetch(missing, |objects, key| drop(objects.digest(key)))
+        self.fetch(missing, |table, key| drop(table.digest(key)))
     }
 
     /// Removes an object without reading it. `is_current` runs under the key's lock, and must return `false` unless `digest` is

@@ -332,18 +332,18 @@ impl Table {
             return None.into();
         }
         let uncached = keys.into_iter().filter(|key| !self.is_cached(key));
-        self.fetch(uncached.collect(), |objects, key| drop(objects.read(key)))
+        self.fetch(uncached.collect(), |table, key| drop(table.read(key)))
     }
 
     fn fetch(&self, uncached: Vec<Bytes>, fetch: fn(&Self, &[u8])) -> Prefetch {
         if uncached.is_empty() {
             return None.into();
         }
-        let (objects, threads) = (self.clone(), if self.reader.is_slow() { PREFETCH_THREADS_MAX } else { 1 });
+        let (table, threads) = (self.clone(), if self.reader.is_slow() { PREFETCH_THREADS_MAX } else { 1 });
         let fetch_all = async move {
             let fetches = uncached.chunks(uncached.len().div_ceil(threads)).map(|keys| {
-                let (handle, keys) = (objects.clone(), keys.to_vec());
-                objects.reader.run(Work::Lookup, move |_| keys.iter().for_each(|key| fetch(&handle, key)))
+                let (handle, keys) = (table.clone(), keys.to_vec());
+                table.reader.run(Work::Lookup, move |_| keys.iter().for_each(|key| fetch(&handle, key)))
             });
             join_all(fetches.collect::<Vec<_>>()).await;
         };
