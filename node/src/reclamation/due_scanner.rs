@@ -215,14 +215,8 @@ impl<'a> DueScanner<'a> {
         };
         // `placement_epoch` is the ring epoch in which the slot's replicas last changed.
         let has_moved = |slot: u16| view.placement_epoch(slot_token(slot)) > last_epoch;
-        for slot in collector
-            .replica
-            .summary
-            .counters
-            .slots_with_internal_keys(&owned.0)
-            .into_iter()
-            .filter(|&slot| has_moved(slot))
-        {
+        let slots = collector.replica.summary.counters.slots_with_internal_keys(&owned.0);
+        for slot in slots.into_iter().filter(|&slot| has_moved(slot)) {
             collector.mark_unswept(slot);
         }
     }

@@ -232,12 +232,8 @@ impl Evictor {
     }
 
     fn is_stored(&self, page: PageKey) -> bool {
-        let object = self
-            .replica
-            .data
-            .local_copy(&page.stored_key())
-            .ok()
-            .and_then(|copy| Object::decode(copy.item.object).ok());
+        let copy = self.replica.data.local_copy(&page.stored_key()).ok();
+        let object = copy.and_then(|copy| Object::decode(copy.item.object).ok());
         object.is_some_and(|object| object.visible_ignoring_expiry().is_some())
     }
 

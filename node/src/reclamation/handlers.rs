@@ -225,12 +225,9 @@ async fn remove(installed: &InstalledRing, replica: &Replica, objects: &[DeadObj
         if let Some(entries) = &object.context_to_prune {
             let entries = Context::decode(entries).map_err(|error| Status::invalid_argument(error.to_string()))?;
             let replica_ids = installed.replica_node_ids(token);
-            removals.extend(
-                replica
-                    .data
-                    .prune_version_vector(&storage_key, installed.view.epoch(), entries, replica_ids)
-                    .await?,
-            );
+            let pruned =
+                replica.data.prune_version_vector(&storage_key, installed.view.epoch(), entries, replica_ids);
+            removals.extend(pruned.await?);
             continue;
         }
         let may_remove =

@@ -70,11 +70,8 @@ impl Removals {
     ) -> Result<u64, EngineError> {
         let mut by_slot = BTreeMap::<u16, u64>::new();
         for entry in entries {
-            if replica
-                .data
-                .indexed_digest(entry)?
-                .is_some_and(|digest| !replica.flushes.are_stats_flushed(entry.key(), digest.stats))
-            {
+            let digest = replica.data.indexed_digest(entry)?;
+            if digest.is_some_and(|digest| !replica.flushes.are_stats_flushed(entry.key(), digest.stats)) {
                 *by_slot.entry(entry.token.slot()).or_default() += 1;
             }
         }

@@ -194,11 +194,8 @@ impl Sample {
             let (remote_ms, replica) = (idle_times_ms(collector, member, tokens).await, &collector.replica);
             let now_ms = replica.clock.now_ms();
             for (at, candidate) in candidates.into_iter().enumerate() {
-                let idle_ms = replica
-                    .observers
-                    .last_reads
-                    .idle_ms(candidate.token)
-                    .min(*remote_ms.get(at).unwrap_or(&u64::MAX));
+                let local_ms = replica.observers.last_reads.idle_ms(candidate.token);
+                let idle_ms = local_ms.min(*remote_ms.get(at).unwrap_or(&u64::MAX));
                 candidate.rank = candidate.rank.max(Hlc::from_wall(now_ms.saturating_sub(idle_ms)));
             }
         });

@@ -105,10 +105,8 @@ impl WriteAttempt<'_> {
         let operation = replica.grace_period_guard();
         let Some(found) = self.read_all_replicas().await else { return Ok(Lookup::Unknown) };
         if found.visible(replica.clock.now_ms()).is_some() {
-            replica
-                .data
-                .merge(&operation, token, key, found.encode(), installed.view.placement_epoch(token))
-                .await?;
+            let placement_epoch = installed.view.placement_epoch(token);
+            replica.data.merge(&operation, token, key, found.encode(), placement_epoch).await?;
             return Ok(Lookup::Exists);
         }
         // While a partition moves, a recent write may be only in the other list and in hints.
@@ -123,9 +121,8 @@ impl WriteAttempt<'_> {
 
     fn local_object(&self) -> Result<Object, ReplicaError> {
         let replica = &self.coordinator.quorum.replica;
-        Ok(replica
-            .flushes
-            .without_flushed(self.key, decode_object(replica.data.local_copy(self.key)?.item.object)?))
+        let object = decode_object(replica.data.local_copy(self.key)?.item.object)?;
+        Ok(replica.flushes.without_flushed(self.key, object))
     }
 
     fn are_all_replicas_up(&self) -> bool {

@@ -3,8 +3,7 @@
 use super::Coordinator;
 use super::get::read_quorum_size;
 use crate::peers::Peer;
-use annulus_proto::v1::request::Operation;
-use annulus_proto::v1::{OccupiedSlots, reply};
+use annulus_proto::v1::{OccupiedSlots, reply, request::Operation};
 use annulus_store::Consistency;
 use annulus_store::database::Database;
 use bytes::Bytes;

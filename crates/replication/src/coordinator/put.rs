@@ -14,8 +14,7 @@ use crate::quorum::timestamps::{BACKDATING_MS, Timestamps, outcome_unknown};
 use crate::replica::{CoordinatedWrite, LocalWrite, OnTransactionalKey, OperationGuard, ReplicaError};
 use crate::ring_state::InstalledRing;
 use crate::storage::Submitted;
-use annulus_proto::v1::request::Operation;
-use annulus_proto::v1::{Coordinate, coordinate};
+use annulus_proto::v1::{Coordinate, coordinate, request::Operation};
 use annulus_store::{Causality, Consistency, RequestError, Write, Written};
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
@@ -291,10 +290,8 @@ impl<'a> WriteAttempt<'a> {
         let found = coordinator.read(key.clone(), Consistency::majority(installed.view.ring().quorums)).await?;
         let is_found = found.max_timestamp() > Some(replica.clock.now());
         if is_found {
-            replica
-                .data
-                .merge(&operation, token, key, found.encode(), installed.view.placement_epoch(token))
-                .await?;
+            let placement_epoch = installed.view.placement_epoch(token);
+            replica.data.merge(&operation, token, key, found.encode(), placement_epoch).await?;
         }
         Ok(is_found)
     }

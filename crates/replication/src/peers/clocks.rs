@@ -3,8 +3,7 @@
 
 use super::{Peer, PeerError, Peers, failure_reply};
 use crate::clock::{STEP_WAIT_MAX, differ};
-use annulus_proto::v1::request::Operation;
-use annulus_proto::v1::{ReadClock, failure, reply};
+use annulus_proto::v1::{ReadClock, failure, reply, request::Operation};
 use bytes::Bytes;
 use dynamo::clock_vote::Vote;
 use dynamo::ring::Ring;

@@ -18,8 +18,7 @@ use crate::replica::{OperationGuard, Replica, ReplicaError, token_and_key};
 use crate::ring_state::RingState;
 use crate::storage::{EngineError, Purpose, StorageError};
 use annulus_proto::uuid_bytes;
-use annulus_proto::v1::peer_client::PeerClient;
-use annulus_proto::v1::{CompareRequest, ItemRange, PullRequest};
+use annulus_proto::v1::{CompareRequest, ItemRange, PullRequest, peer_client::PeerClient};
 use bytes::Bytes;
 use dynamo::preference::MemberIndex;
 use dynamo::ring::RingView;
@@ -399,11 +398,8 @@ impl<'a> Session<'a> {
                 tokio::task::yield_now().await;
             }
             let token = self.view.token(&key);
-            let merged = match replica
-                .data
-                .merge_pulled(guard, self.purpose, token, &key, object, self.view.placement_epoch(token))
-                .await
-            {
+            let epoch = self.view.placement_epoch(token);
+            let merged = match replica.data.merge_pulled(guard, self.purpose, token, &key, object, epoch).await {
                 Err(ReplicaError::Storage(full @ StorageError::DiskFull { .. }))
                     if self.purpose == Purpose::NewData =>
                 {

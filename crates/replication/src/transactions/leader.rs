@@ -338,10 +338,8 @@ impl<'a> Leader<'a> {
     async fn previous_writes(&self, items: &[Item]) -> Result<Items, BallotError> {
         let (replica, keys) = (&self.transactions.quorum.replica, self.proposer.previous_keys());
         let needs_objects = self.proposer.needs_previous_objects();
-        replica
-            .data
-            .prefetch(items.iter().map(|item| &item.key).chain(keys.iter().filter(|_| needs_objects)))
-            .await;
+        let previous_keys = keys.iter().filter(|_| needs_objects);
+        replica.data.prefetch(items.iter().map(|item| &item.key).chain(previous_keys)).await;
         let mut writes = Items::with_capacity(keys.len());
         for key in keys {
             let object = if needs_objects { replica.data.local_copy(key)?.item.object } else { Bytes::new() };

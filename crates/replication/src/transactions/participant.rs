@@ -379,7 +379,8 @@ impl HeldSlot<'_> {
         leader.keep_ballot();
         // A flush hides objects without changing them. This node may have learned of it only from the quorum, after the home node
         // has made its own check.
-        let is_flushed = transactions.quorum.replica.flushes.has_flushed_since(copies.flush_version, None);
+        let replica = &transactions.quorum.replica;
+        let is_flushed = replica.flushes.has_flushed_since(copies.flush_version, None);
         let mut result = if is_flushed { Err(BallotError::Flushed) } else { Ok(()) };
         for (key, object) in found {
             let copy = copies.objects.get(&key).cloned().unwrap_or_default();
@@ -387,12 +388,7 @@ impl HeldSlot<'_> {
                 result = Err(BallotError::CopiesDiffer);
                 // Without read repair, a stale key that transactions only read would fail every first attempt.
                 let (token, epoch) = (self.placement.installed.view.token(&key), self.placement.placement_epoch);
-                let _ = transactions
-                    .quorum
-                    .replica
-                    .data
-                    .merge_under_callers_guard(token, &key, object.encode(), epoch)
-                    .await;
+                let _ = replica.data.merge_under_callers_guard(token, &key, object.encode(), epoch).await;
             }
         }
         result

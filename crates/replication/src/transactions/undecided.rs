@@ -91,14 +91,15 @@ impl Transactions {
 /// decision may not have reached this node. Also drops the stored replies of slots that have become idle.
 pub fn recover_pending_transactions(transactions: Arc<Transactions>) -> BoxFuture<'static, ()> {
     Box::pin(async move {
+        let acceptor = &transactions.quorum.replica.acceptor;
         // For each slot: its undecided batch and promised ballot, and the number of consecutive checks that found them unchanged.
         let mut previous: HashMap<u16, ((BatchId, BallotNumber), usize)> = HashMap::new();
         for round in (0..EXPIRY_ROUNDS).cycle() {
             tokio::time::sleep(RECOVERY_INTERVAL).await;
             let Some(installed) = transactions.quorum.ring.load() else { continue };
             let (mut current, mut overdue) = (HashMap::new(), Vec::new());
-            for (slot, batch) in transactions.quorum.replica.acceptor.undecided() {
-                let Ok(promised) = transactions.quorum.replica.acceptor.promised(slot) else { continue };
+            for (slot, batch) in acceptor.undecided() {
+                let Ok(promised) = acceptor.promised(slot) else { continue };
                 // A newer promise means that another leader is deciding the batch, so `checks` restarts at 1.
                 let state = (batch, promised);
                 let checks =
@@ -113,19 +114,14 @@ pub fn recover_pending_transactions(transactions: Arc<Transactions>) -> BoxFutur
                 } else if rank.is_none() {
                     // This node no longer serves the slot, so remove the slot's Paxos state. The call does nothing if the node is in the
                     // second list of a moving slot.
-                    let _ = transactions.quorum.replica.acceptor.remove_transaction_record(slot).await;
+                    let _ = acceptor.remove_transaction_record(slot).await;
                 }
                 current.insert(slot, (state, checks));
             }
             transactions.recover_slots(overdue).await;
             previous = current;
             transactions.expire_receipts((round..SLOTS).step_by(EXPIRY_ROUNDS.into()));
-            transactions
-                .quorum
-                .replica
-                .acceptor
-                .drop_stored_replies(reply_retention(&transactions.quorum.limits))
-                .await;
+            acceptor.drop_stored_replies(reply_retention(&transactions.quorum.limits)).await;
         }
     })
 }

@@ -7,8 +7,7 @@
 use super::QuorumRead;
 use crate::peers::Outage;
 use annulus_proto::uuid_bytes;
-use annulus_proto::v1::request::Operation;
-use annulus_proto::v1::{ReadHint, reply};
+use annulus_proto::v1::{ReadHint, reply, request::Operation};
 use bytes::Bytes;
 use dynamo::preference::MemberIndex;
 use dynamo::quorum::Progress;

@@ -8,8 +8,7 @@
 use super::{KeyRead, QuorumRead};
 use crate::quorum::codec::{decode_error, decode_object};
 use crate::quorum::replicate::Replication;
-use annulus_proto::v1::found;
-use annulus_proto::v1::request::Operation;
+use annulus_proto::v1::{found, request::Operation};
 use annulus_store::RequestError;
 use bytes::Bytes;
 use dynamo::object::{CodecError, Object};

@@ -3,9 +3,7 @@
 
 use super::{Event, Replication};
 use crate::peers::{Peer, PeerError, PeerResult};
-use annulus_proto::v1::request::Operation;
-use annulus_proto::v1::store_all::Item;
-use annulus_proto::v1::{StoreAll, reply};
+use annulus_proto::v1::{StoreAll, reply, request::Operation, store_all::Item};
 use bytes::Bytes;
 use dynamo::preference::MemberIndex;
 use std::sync::Arc;

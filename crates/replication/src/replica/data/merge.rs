@@ -123,9 +123,8 @@ impl ObjectStore {
             self.flushes.mark_if_hidden(token.slot(), key, object.max_timestamp());
             // Transactions write pages, so this page comes from a repair. Its collection may have been deleted long ago.
             if is_page(key) && object.visible_ignoring_expiry().is_some() {
-                self.summary
-                    .counters
-                    .schedule_scan(token.slot().into(), self.clock.now_ms() + REPAIRED_PAGE_SCAN_DELAY_MS);
+                let due_ms = self.clock.now_ms() + REPAIRED_PAGE_SCAN_DELAY_MS;
+                self.summary.counters.schedule_scan(token.slot().into(), due_ms);
             }
             Ok::<_, ReplicaError>((Some(NewValue { is_cached: !is_pulled, ..merged }), ()))
         })?;
