@@ -1,7 +1,8 @@
 //! Tests the gRPC server over an in-memory store: siblings and causal contexts, status codes, users, health and reflection.
 
-use super::memory::{MemoryStore, exchange, serve};
+use super::memory::MemoryStore;
 use super::metrics;
+use super::server::{exchange, serve};
 use annulus_node::server::{Metrics, grpc};
 use annulus_proto::v1::key_value_client::KeyValueClient;
 use annulus_proto::v1::operation::Operation as AnyOperation;

@@ -2,8 +2,9 @@
 //!
 //! `MemoryStore` stands in for a node. Its ring is at epoch 7, and has 64 partitions on three members, of which the first is `demo-0`.
 
-use super::memory::{MemoryStore, acl_file, is_closed};
+use super::memory::MemoryStore;
 use super::metrics;
+use super::server::{acl_file, is_closed};
 use annulus_node::server::http;
 use annulus_redis::Acl;
 use annulus_redis::config::Limits;

@@ -8,6 +8,9 @@ mod http;
 #[path = "../../../crates/redis/tests/resp/memory.rs"]
 #[allow(dead_code, reason = "some of its helpers are used only by the `redis` crate's tests")]
 pub(crate) mod memory;
+#[path = "../../../crates/redis/tests/resp/server.rs"]
+#[allow(dead_code, reason = "some of its helpers are used only by the `redis` crate's tests")]
+pub(crate) mod server;
 mod users;
 
 use annulus_node::server::Metrics;

@@ -4,7 +4,8 @@
 //! returns its directory and a server configuration (`Limits`) that uses it. `exchange` sends a request, and asserts that the
 //! reply starts with the given text.
 
-use super::memory::{MemoryStore, TestServer, acl_file, connect, exchange, is_closed, serve};
+use super::memory::MemoryStore;
+use super::server::{TestServer, acl_file, connect, exchange, is_closed, serve};
 use annulus_node::server::{Metrics, grpc};
 use annulus_proto::v1::key_value_client::KeyValueClient;
 use annulus_proto::v1::{GetRequest, GetResponse, PutRequest, ScanRequest};

@@ -8,7 +8,7 @@
 mod redis_server;
 
 use super::virtual_time::{VirtualRing, command, query};
-use crate::front_ends::memory::open_connection;
+use crate::front_ends::server::open_connection;
 use redis::Value;
 use redis::aio::MultiplexedConnection;
 use redis_server::RedisServer;

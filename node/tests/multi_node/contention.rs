@@ -3,7 +3,7 @@
 
 use super::cluster::Cluster;
 use super::linearizable::start_cluster_at_level;
-use crate::front_ends::memory::open_connection;
+use crate::front_ends::server::open_connection;
 use annulus_node::config::Limits;
 use dynamo::ring::{DATA_LEVEL_4, DATA_LEVEL_ATOMIC};
 use redis::aio::MultiplexedConnection;

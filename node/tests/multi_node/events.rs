@@ -1,7 +1,7 @@
 //! Keyspace events: subscribers on one node receive the events of commands on another.
 
 use super::cluster::{Cluster, wait_until};
-use crate::front_ends::memory::open_connection;
+use crate::front_ends::server::open_connection;
 use annulus_node::config::Limits;
 use futures::StreamExt;
 use redis::aio::{MultiplexedConnection, PubSub};

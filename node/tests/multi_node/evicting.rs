@@ -2,7 +2,7 @@
 
 use super::cluster::{Cluster, wait_until, with_payload, with_value};
 use super::virtual_time::{START_MS, VirtualRing, query};
-use crate::front_ends::memory::open_connection;
+use crate::front_ends::server::open_connection;
 use annulus_node::config::Limits;
 use annulus_replication::storage::{DiskSpace, Engine, Keyspace, ScanRange};
 use dynamo::object::{Object, Payload};

@@ -7,7 +7,7 @@
 use super::cluster::{Cluster, wait_until};
 use super::linearizable::start_cluster_with;
 use super::virtual_time::{VirtualRing, query};
-use crate::front_ends::memory::open_connection;
+use crate::front_ends::server::open_connection;
 use annulus_node::config::Limits;
 use annulus_replication::storage::{Engine, Keyspace, ScanRange};
 use redis::aio::MultiplexedConnection;

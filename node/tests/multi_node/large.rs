@@ -3,7 +3,7 @@
 
 use super::cluster::{Cluster, wait_until};
 use super::linearizable::start_cluster_with;
-use crate::front_ends::memory::open_connection;
+use crate::front_ends::server::open_connection;
 use annulus_node::config::Limits;
 use annulus_proto::v1::{InstallRingRequest, SignedRing};
 use annulus_redis::collections::is_page;

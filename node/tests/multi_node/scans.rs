@@ -2,7 +2,7 @@
 
 use super::cluster::{Cluster, wait_until};
 use super::virtual_time::{VirtualRing, query};
-use crate::front_ends::memory::open_connection;
+use crate::front_ends::server::open_connection;
 use annulus_node::config::Limits;
 use dynamo::ring::{Quorums, Ring, RingView};
 use futures::future::{join, join_all};

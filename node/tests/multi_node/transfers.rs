@@ -5,7 +5,8 @@
 //! Each test prepares the initial data in a `MemoryStore`, an in-memory stand-in for a ring, and preloads it into real nodes.
 
 use super::cluster::{Cluster, wait_until};
-use crate::front_ends::memory::{MemoryStore, open_connection, serve};
+use crate::front_ends::memory::MemoryStore;
+use crate::front_ends::server::{open_connection, serve};
 use annulus_node::config::Limits;
 use annulus_redis::BackupRegistry;
 use dynamo::ring::{DATA_LEVEL_4, Quorums, Ring, RingView};

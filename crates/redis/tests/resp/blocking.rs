@@ -2,7 +2,8 @@
 //!
 //! `exchange` sends a request and asserts that the next bytes received are the expected ones. With an empty request, it only reads.
 
-use crate::memory::{MemoryStore, connect, exchange, open_connection, serve};
+use crate::memory::MemoryStore;
+use crate::server::{connect, exchange, open_connection, serve};
 use annulus_redis::config::Limits;
 use dynamo::ring::DATA_LEVEL_4;
 use std::sync::atomic::Ordering::SeqCst;

@@ -3,7 +3,8 @@
 //!
 //! `put` and `put_if_absent` restore an `Item` (a key with its value and expiry, as in an RDB file) to an in-memory store.
 
-use crate::memory::{MemoryStore, TestServer, open_connection, serve};
+use crate::memory::MemoryStore;
+use crate::server::{TestServer, open_connection, serve};
 use annulus_redis::collections::is_page;
 use annulus_redis::config::Limits;
 use annulus_redis::dataset::{ItemConverter, put, put_if_absent};

@@ -4,7 +4,8 @@
 //! The server runs on a `MemoryStore`, a fake cluster that counts its transactions. `exchange` sends raw requests and asserts that the
 //! replies start with the given text. The keys `a`, `b` and `c` are in different slots.
 
-use crate::memory::{MemoryStore, TestServer, exchange, open_connection, serve};
+use crate::memory::MemoryStore;
+use crate::server::{TestServer, exchange, open_connection, serve};
 use annulus_redis::config::{CrossSlotTransactions, Limits, RedisSettings};
 use dynamo::ring::{DATA_LEVEL_4, DATA_LEVEL_ATOMIC, DATA_LEVEL_CLAIMS};
 use dynamo::token::slot;

@@ -5,7 +5,8 @@
 //! ignores the order of arrays, `?` compares only the reply type, `=` compares numbers by value, and `!` accepts any error text
 //! but requires an error from both servers. The line `@wait N` pauses for N milliseconds.
 
-use crate::memory::{MemoryStore, TestServer, serve};
+use crate::memory::MemoryStore;
+use crate::server::{TestServer, serve};
 use annulus_redis::config::Limits;
 use annulus_redis::rdb::{FileWriter, Piece, Value};
 use annulus_redis::store::CommandStore;

@@ -1,7 +1,8 @@
 //! Tests that nothing is popped for a worker that has disconnected. A *worker* is a client in a blocking command such as `BLPOP`.
 //! Each check runs against Annulus with an in-memory store, and against Redis.
 
-use crate::memory::{MemoryStore, TestServer, serve};
+use crate::memory::MemoryStore;
+use crate::server::{TestServer, serve};
 use annulus_redis::config::Limits;
 use futures::future::join_all;
 use std::process::{Child, Command, Stdio};

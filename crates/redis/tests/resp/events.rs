@@ -3,7 +3,8 @@
 //! A single-key write such as `INCR` normally takes a fast path. To produce events, it must run as a *program*: a general
 //! transaction, which `MemoryStore` counts in `transactions`. `exchange` sends a request and asserts how the reply starts.
 
-use crate::memory::{MemoryStore, acl_file, exchange, serve};
+use crate::memory::MemoryStore;
+use crate::server::{acl_file, exchange, serve};
 use crate::transcript::Client;
 use annulus_redis::config::Limits;
 use std::sync::atomic::Ordering::SeqCst;

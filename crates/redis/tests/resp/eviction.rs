@@ -2,7 +2,8 @@
 //!
 //! `connect` serves an in-memory store and connects to it. `exchange` sends a request and asserts the reply.
 
-use crate::memory::{MemoryStore, connect, exchange};
+use crate::memory::MemoryStore;
+use crate::server::{connect, exchange};
 use annulus_redis::config::Limits;
 use annulus_redis::eviction::{Version, evict};
 use annulus_redis::store::CommandStore;

@@ -1,7 +1,8 @@
 //! Tests the expiry of hash fields. The tests run every hash command before and after a field expires, compare random commands with
 //! a simple model, and check the required data level. The server runs on a `MemoryStore`, an in-memory stand-in for the cluster.
 
-use crate::memory::{MemoryStore, TestServer, open_connection, serve};
+use crate::memory::MemoryStore;
+use crate::server::{TestServer, open_connection, serve};
 use annulus_redis::config::Limits;
 use annulus_redis::store::{CommandStore, Consistency, KeyValue};
 use annulus_redis::{expire_program, has_more_expired_fields};

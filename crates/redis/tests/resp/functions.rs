@@ -4,7 +4,7 @@
 //! `connect` starts a node on an in-memory store, and `serve` starts another node on the same store. `exchange` sends a request,
 //! asserts that the reply starts with the expected text, and leaves the rest of the reply unread.
 
-use crate::memory::{acl_file, connect, exchange, serve};
+use crate::server::{acl_file, connect, exchange, serve};
 use annulus_redis::config::Limits;
 use bytes::Bytes;
 use std::sync::atomic::Ordering::SeqCst;

@@ -1,6 +1,7 @@
 //! The `JSON.*` commands. `tests/compat` also runs the JSON tests of other projects.
 
-use crate::memory::{MemoryStore, acl_file, exchange};
+use crate::memory::MemoryStore;
+use crate::server::{acl_file, exchange};
 use crate::transcript::{Client, command};
 use annulus_redis::config::Limits;
 use tokio::net::TcpStream;

@@ -2,7 +2,8 @@
 //!
 //! The server under test runs on an in-memory store. `exchange` sends raw bytes, and asserts which bytes are received next.
 
-use crate::memory::{MemoryStore, TestServer, acl_file, connect, exchange, open_connection, serve};
+use crate::memory::MemoryStore;
+use crate::server::{TestServer, acl_file, connect, exchange, open_connection, serve};
 use crate::transcript::{Client, command};
 use annulus_redis::config::Limits;
 use annulus_redis::rdb::{Entry, EntryId, Stream, Value, dump};

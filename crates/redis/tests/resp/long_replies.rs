@@ -1,6 +1,7 @@
 //! The limit on replies counts their size, however many elements they have, and whatever else is stored beside those.
 
-use crate::memory::{MemoryStore, open_connection, serve};
+use crate::memory::MemoryStore;
+use crate::server::{open_connection, serve};
 use annulus_redis::config::Limits;
 use redis::aio::MultiplexedConnection;
 use redis::{RedisResult, Value};

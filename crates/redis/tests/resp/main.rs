@@ -1,4 +1,4 @@
-//! Tests of the Redis front end through real sockets. The module `memory` provides the in-memory store that they run against.
+//! Tests of the Redis front end through real sockets. The module `memory` provides the in-memory store that they run against, and `server` serves it.
 //!
 //! `differential` compares replies with those of a real Redis server, and `newer_commands` covers commands that cannot be compared.
 //! `raw` checks the exact bytes on the wire. `libraries` covers behavior that client libraries depend on. `pressure` covers a node
@@ -28,6 +28,7 @@ mod overload;
 mod pipelines;
 mod pressure;
 mod raw;
+mod server;
 mod session;
 mod stock_client;
 mod tenants;

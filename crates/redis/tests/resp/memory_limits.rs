@@ -4,7 +4,8 @@
 //! the next bytes received. An empty request only reads. Where a test asserts only the start of a reply, a `read_u8` loop discards
 //! the rest of the line. `store.delay_ms` slows down the store's reads and writes, so that they overlap.
 
-use crate::memory::{MemoryStore, acl_file, connect, exchange};
+use crate::memory::MemoryStore;
+use crate::server::{acl_file, connect, exchange};
 use crate::transcript::{Client, command};
 use annulus_redis::config::Limits;
 use annulus_redis::rdb::{Value, dump};

@@ -4,8 +4,8 @@
 //! `connect` starts a server with an empty in-memory store. `exchange` sends bytes, if any, and asserts which bytes arrive next.
 //! `check` does the same for a list of requests, on a new server whose clock is frozen.
 
-use crate::memory::{connect, exchange};
 use crate::raw::{check, modules};
+use crate::server::{connect, exchange};
 use crate::transcript::Client;
 use annulus_redis::config::Limits;
 use annulus_redis::store::KeyValue;

@@ -3,7 +3,8 @@
 //! The server under test runs on a `MemoryStore`, whose reads and writes each take `delay_ms`. `exchange` sends raw bytes, and
 //! asserts that the expected bytes are received next.
 
-use crate::memory::{MemoryStore, connect, exchange, open_connection, serve};
+use crate::memory::MemoryStore;
+use crate::server::{connect, exchange, open_connection, serve};
 use annulus_redis::config::Limits;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::{Duration, Instant};

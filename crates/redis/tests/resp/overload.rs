@@ -1,6 +1,7 @@
 //! A node whose permits for requests are all in use.
 
-use crate::memory::{MemoryStore, TestServer, exchange, serve};
+use crate::memory::MemoryStore;
+use crate::server::{TestServer, exchange, serve};
 use annulus_redis::config::Limits;
 use futures::FutureExt;
 use futures::future::join_all;

@@ -1,7 +1,8 @@
 //! Tests the order of a connection's writes across keys, the programs into which they are merged, and pipelines whose client has
 //! disconnected. The server runs on a `MemoryStore`, which counts its transactions.
 
-use crate::memory::{MemoryStore, TestServer, connect, exchange, serve};
+use crate::memory::MemoryStore;
+use crate::server::{TestServer, connect, exchange, serve};
 use annulus_redis::config::{CrossSlotTransactions, Limits, PipelineOrder, RedisSettings};
 use annulus_redis::store::RequestError;
 use dynamo::token::slot;

@@ -3,7 +3,7 @@
 //! All connections share one limit, `client_bytes_max`, and `server.held_bytes()` is their total usage. `connect` starts a server
 //! on an in-memory store, and returns it with one connection. `exchange` sends a request, and asserts the next bytes received.
 
-use crate::memory::{TestServer, connect, exchange, is_closed};
+use crate::server::{TestServer, connect, exchange, is_closed};
 use annulus_redis::config::Limits;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;

@@ -4,7 +4,7 @@
 //! `exchange` sends a request, and asserts that the next bytes received are the expected ones. If a test expects only the start of a
 //! reply, the rest stays unread. The test then opens a new connection, or reads the rest with an empty request.
 
-use crate::memory::{acl_file, connect, exchange, is_closed};
+use crate::server::{acl_file, connect, exchange, is_closed};
 use annulus_redis::config::Limits;
 use annulus_redis::store::{CommandStore, RequestError};
 use dynamo::hlc::Hlc;

@@ -3,7 +3,7 @@
 //! `connect` starts a server on an in-memory store, whose operations take `delay_ms`. `exchange` sends a request, and asserts that
 //! the next bytes received are the expected ones. With an empty request, it only receives.
 
-use crate::memory::{connect, exchange, open_connection};
+use crate::server::{connect, exchange, open_connection};
 use annulus_redis::config::{CrossSlotTransactions, Limits, RedisSettings};
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;

@@ -1,6 +1,7 @@
 //! Tests with the `redis` crate, a standard client that knows nothing about Annulus.
 
-use crate::memory::{MemoryStore, TestServer, open_connection, serve};
+use crate::memory::MemoryStore;
+use crate::server::{TestServer, open_connection, serve};
 use annulus_redis::config::Limits;
 use redis::AsyncCommands;
 use redis::aio::MultiplexedConnection;

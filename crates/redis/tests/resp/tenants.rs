@@ -4,7 +4,7 @@
 //! `connect` starts a server with an in-memory store, and opens a raw TCP connection to it. `exchange` sends a request on such a
 //! connection, and asserts the next bytes received.
 
-use crate::memory::{TestServer, acl_file, connect, exchange, is_closed, open_connection};
+use crate::server::{TestServer, acl_file, connect, exchange, is_closed, open_connection};
 use redis::aio::MultiplexedConnection;
 use redis::{FromRedisValue, RedisResult, Value};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};

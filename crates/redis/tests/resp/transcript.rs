@@ -1,6 +1,7 @@
 //! A client that checks transcripts of commands and their replies.
 
-use crate::memory::{MemoryStore, TestServer, open_connection, serve};
+use crate::memory::MemoryStore;
+use crate::server::{TestServer, open_connection, serve};
 use annulus_redis::config::Limits;
 use annulus_redis::dataset::{ItemConverter, put};
 use annulus_redis::rdb::{File, FileWriter, Piece};

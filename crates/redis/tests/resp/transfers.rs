@@ -8,7 +8,8 @@
 //! A script stores its writes one slot at a time. If a key that it has read changes meanwhile, it runs again, and *corrects* or rolls
 //! back the writes that it has already stored.
 
-use crate::memory::{MemoryStore, TestServer, open_connection, serve};
+use crate::memory::MemoryStore;
+use crate::server::{TestServer, open_connection, serve};
 use annulus_redis::collections::PageKey;
 use annulus_redis::config::Limits;
 use annulus_redis::database::Database;
