@@ -317,8 +317,7 @@ impl Transaction {
     /// Returns the maximum time that any node waits for the result. For a program that may span slots, this includes extra time for
     /// all 16,384 slots. The leader adds time only for the slots that the program needs, so the leader usually times out sooner.
     fn timeout_max(&self, quorum: &QuorumClient) -> Duration {
-        let can_span_slots =
-            quorum.ring.with_current(|installed| installed.view.ring().level >= DATA_LEVEL_ATOMIC) == Some(true);
+        let can_span_slots = quorum.ring.data_level() >= DATA_LEVEL_ATOMIC;
         let slots = if can_span_slots && matches!(self.body, Body::Program(_)) { SLOTS.into() } else { 0 };
         quorum.limits.request_timeout + extra_timeout(slots)
     }
