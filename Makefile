@@ -20,7 +20,7 @@ export ANNULUS_PROGRAMS_BUILT := 1
 # Using Clippy as the compiler lets lint and tests share one build. It skips some optimisations, so binaries for users and
 # benchmarks are compiled by rustc.
 TESTS := test test-system test-all ci check lint plant planted-check rustdoc unit unit-system unit-long documentation page reference sim sim-short soak planted faults faults-short faults-planted sick outage linearizability linearizability-short upgrade life e2e e2e-short demo-check compat fuzz crds bench-short release-check provider archive versions upgrade-chart arm64 keep-release
-$(TESTS): export RUSTC_WORKSPACE_WRAPPER := $(CURDIR)/tests/rustc.sh
+$(TESTS): export RUSTC_WORKSPACE_WRAPPER := $(CURDIR)/tests/runner/rustc.sh
 # CI builds once, so it needs no incremental compilation. Fewer codegen units mean less work, but
 # also less parallelism on more than two CPUs.
 ifdef CI
@@ -60,31 +60,31 @@ help: ## List the targets
 
 .PHONY: try
 try: ## Start a local three-node ring with sample data, and print commands to try
-	tests/try.sh
+	tests/demo/try.sh
 
 .PHONY: demo
 demo: ## Scale a cluster 3 -> 5 -> 3 under load on a real Kubernetes, and count lost writes
-	KEEP='$(KEEP)' tests/demo.sh
+	KEEP='$(KEEP)' tests/demo/demo.sh
 
 .PHONY: try-check
 try-check: ## Run `make try` with the commands of the README and the quick start
-	tests/try-check.sh
+	tests/manual/try-check.sh
 
 .PHONY: demo-check
 demo-check: ## Run the demo with the binaries of the tests
-	tests/demo.sh
+	tests/demo/demo.sh
 
 .PHONY: test
 test: SEEDS := 10
 test: ## Tests that need no root: format, clippy, unit, property and process tests, SEEDS=10 simulations
-	SEEDS=$(SEEDS) tests/run.sh format lint sim unit
+	SEEDS=$(SEEDS) tests/runner/run.sh format lint sim unit
 	@echo 'Skipped: slow tests, tests that need root, and the comparison with Redis. Run them with make test-system.'
 
 STATIC_CHECKS := scripts rustdoc planted-check dependencies workflow-check charts-check
 
 .PHONY: test-system
 test-system: ## Tests that need root, and Go to build Kubernetes: scripts, large tests, real faults, linearizability, upgrade, the chart, Kubernetes
-	tests/run.sh $(STATIC_CHECKS) unit-system faults-short linearizability-short upgrade e2e-short demo-check
+	tests/runner/run.sh $(STATIC_CHECKS) unit-system faults-short linearizability-short upgrade e2e-short demo-check
 
 .PHONY: ci
 ci: ## The CI suite: try-check, test and test-system, with 50 simulations
@@ -96,7 +96,7 @@ NIGHTLY := docs sim unit-long planted faults faults-planted sick outage lineariz
 
 .PHONY: test-all
 test-all: ## All tests except `make soak` and `make advisories`; takes hours
-	tests/run.sh try-check format lint $(STATIC_CHECKS) unit unit-system upgrade demo-check $(NIGHTLY)
+	tests/runner/run.sh try-check format lint $(STATIC_CHECKS) unit unit-system upgrade demo-check $(NIGHTLY)
 
 .PHONY: nightly-targets
 nightly-targets:
@@ -105,7 +105,7 @@ nightly-targets:
 .PHONY: check
 check: format $(if $(CRATE),,lint unit) ## Format, lint and test one crate, or else all: make check CRATE=annulus-redis
 ifdef CRATE
-	tests/lint.sh --package $(CRATE)
+	tests/lint/clippy.sh --package $(CRATE)
 	$(if $(filter annulus-tests,$(CRATE)),$(BUILD) $(PROGRAMS))
 	$(MAKE) --no-print-directory unit PACKAGES='--package $(CRATE)'
 endif
@@ -116,18 +116,18 @@ format: ## Check formatting with rustfmt
 
 .PHONY: lint
 lint: ## Run Clippy
-	tests/lint.sh
+	tests/lint/clippy.sh
 
 # Libraries only, because they are already compiled: `cargo doc` also covers binaries, but would check every dependency again.
 .PHONY: rustdoc
 rustdoc: ## Check the libraries for rustdoc warnings
-	RUSTDOC='$(CURDIR)/tests/rustdoc.sh' $(TEST) --quiet --doc --no-fail-fast
+	RUSTDOC='$(CURDIR)/tests/lint/rustdoc.sh' $(TEST) --quiet --doc --no-fail-fast
 
 .PHONY: planted-check
 planted-check: plant ## Check that the code compiles with the planted bugs
 	$(PLANTED) cargo check --workspace --locked -q --bin annulus-node
 
-DENY = "$$(tests/conda.sh cargo-deny 0.19.0)/cargo-deny" --locked check
+DENY = "$$(tests/setup/conda.sh cargo-deny 0.19.0)/cargo-deny" --locked check
 
 .PHONY: dependencies
 dependencies: ## Check the licenses and sources of all dependencies, and that none is banned
@@ -139,7 +139,7 @@ advisories: ## Check all dependencies for security advisories. Downloads the Rus
 
 .PHONY: scripts
 scripts: ## Run shellcheck, ruff, tsc, gofmt, go vet and the Go unit tests
-	tests/scripts.sh
+	tests/lint/scripts.sh
 
 .PHONY: docs
 docs: ## Check the binaries for rustdoc warnings too
@@ -153,20 +153,20 @@ PACKAGES := --workspace
 .PHONY: unit
 unit: ## Fast unit, property and process tests, or a selection: ONLY="--test processes dev::"
 	$(if $(findstring processes,$(ONLY)),$(BUILD) $(PROGRAMS))
-	tests/nextest.sh $(PACKAGES) $(ONLY)
+	tests/runner/nextest.sh $(PACKAGES) $(ONLY)
 
 .PHONY: unit-system unit-long
 unit-system: ## Tests that are slow, or need root or redis-server (which this installs). Takes ONLY too
 unit-long: ## The slowest tests of backups, standbys, migrations, caches and full disks. Takes ONLY too
 unit-system unit-long:
-	tests/packages.sh redis-server=redis-server age=age strace=strace script=bsdutils
+	tests/setup/packages.sh redis-server=redis-server age=age strace=strace script=bsdutils
 	$(BUILD) -q $(PROGRAMS)
-	ulimit -Sn hard; names=$$(tests/ignored.sh $@ | paste -sd '|'); \
-		tests/nextest.sh --workspace --run-ignored only --filterset "test(/(^|::)($$names)$$/)" $(ONLY)
+	ulimit -Sn hard; names=$$(tests/runner/ignored.sh $@ | paste -sd '|'); \
+		tests/runner/nextest.sh --workspace --run-ignored only --filterset "test(/(^|::)($$names)$$/)" $(ONLY)
 
 .PHONY: documentation
 documentation: ## Run the commands in the documentation verbatim, on a real Kubernetes: ONLY="quick-start scale"
-	tests/documentation.sh $(ONLY)
+	tests/manual/documentation.sh $(ONLY)
 
 .PHONY: page
 page: ## Test the ring page in a real browser: idle, while data moves, and with nodes down
@@ -182,15 +182,15 @@ reference: ## Regenerate docs/reference from the binaries, and the record of the
 .PHONY: charts-check
 charts-check: ## Lint the chart and test its alerts, with Helm 3 and 4
 	tests/cluster/tools.sh
-	helm_3=$$(tests/conda.sh kubernetes-helm $(HELM_3)); \
+	helm_3=$$(tests/setup/conda.sh kubernetes-helm $(HELM_3)); \
 	for directory in "$$helm_3" '$(CACHE)/kubernetes-1.34.4'; do \
 		"$$directory/helm" lint --strict charts/annulus; \
-		PATH="$$directory:$$PATH" tests/alerts.sh; \
+		PATH="$$directory:$$PATH" tests/lint/chart.sh; \
 	done
 
 .PHONY: workflow-check
 workflow-check: ## Lint the GitHub workflows
-	"$$(tests/conda.sh actionlint 1.7.12)/actionlint"
+	"$$(tests/setup/conda.sh actionlint 1.7.12)/actionlint"
 
 # The number of seeds for `make sim`, or a single seed to run verbosely: make sim SEED=37
 SEEDS ?= 500
@@ -208,8 +208,8 @@ sim: ## Deterministic simulation of whole nodes: SEEDS=500, or replay one seed w
 sim-short: ## Simulate the first 50 seeds
 	$(MAKE) --no-print-directory sim SEEDS=50
 
-FAULT_TOOLS := tests/packages.sh strace=strace xfs_io=xfsprogs mkfs.xfs=xfsprogs iptables=iptables ip=iproute2 faketime=faketime
-BENCH_TOOLS := tests/packages.sh redis-server=redis-server redis-cli=redis-tools etcd=etcd-server ss=iproute2
+FAULT_TOOLS := tests/setup/packages.sh strace=strace xfs_io=xfsprogs mkfs.xfs=xfsprogs iptables=iptables ip=iproute2 faketime=faketime
+BENCH_TOOLS := tests/setup/packages.sh redis-server=redis-server redis-cli=redis-tools etcd=etcd-server ss=iproute2
 
 # The fuzz tests, which `make unit` runs for a second each. Selected by package or, for unit tests, by name.
 FUZZ := $(TEST) --test algorithms --test operator -- --nocapture --test-threads=16 fuzz:: && \
@@ -227,7 +227,7 @@ soak: ## Fuzz all decoders for a fifth of MINUTES, then simulate new seeds for M
 # Runs a command in the copy that has the planted bugs. Its own wrapper keeps its artifacts apart, and it shares the dependencies.
 PLANTED_DIR = $(abspath $(CARGO_TARGET_DIR))/planted
 PLANTED = cd '$(PLANTED_DIR)/source' && CARGO_BUILD_BUILD_DIR='$(abspath $(CARGO_TARGET_DIR))' CARGO_TARGET_DIR='$(PLANTED_DIR)' \
-	RUSTC_WORKSPACE_WRAPPER='$(PLANTED_DIR)/source/tests/rustc.sh'
+	RUSTC_WORKSPACE_WRAPPER='$(PLANTED_DIR)/source/tests/runner/rustc.sh'
 
 .PHONY: plant
 plant:
@@ -278,7 +278,7 @@ sick: ## Measure the harm of nodes with a faulty network, disk, CPU or clock: ON
 .PHONY: outage
 outage: ## Keep a node of a cache and of a session store down under load, in rings of three and five: MINUTES=20, ONLY=cache
 	$(BUILD) -q --bin annulus-node
-	OUTAGE_MINUTES=$(MINUTES) tests/nextest.sh --workspace --profile outage --run-ignored only --test processes full_disk::outage::$(ONLY)
+	OUTAGE_MINUTES=$(MINUTES) tests/runner/nextest.sh --workspace --profile outage --run-ignored only --test processes full_disk::outage::$(ONLY)
 
 # A node binary to check instead of this checkout's, and flags for the checker: see tests/checker/README.md.
 NODE_PROGRAM ?=
@@ -312,51 +312,51 @@ upgrade-oldest: ## The same from the oldest version that supports rolling upgrad
 .PHONY: keep-release
 keep-release: ## Record a new release's data and interfaces for compatibility tests: make keep-release COMMIT=ID
 	$(BUILD) -q $(PROGRAMS)
-	program=$$(tests/released/build.sh '$(COMMIT)') && names=$$(tests/ignored.sh $@) && export WRITE_RELEASED=1 && \
+	program=$$(tests/released/build.sh '$(COMMIT)') && names=$$(tests/runner/ignored.sh $@) && export WRITE_RELEASED=1 && \
 		RELEASE='$(COMMIT)' PROGRAM="$$program" $(TEST) -q --test processes -- $$names --ignored --nocapture && \
 		$(TEST) -q --test processes interface:: && $(TEST) -q --bins command_line_is_compatible
 
 .PHONY: life
 life: ## End-to-end test of a cluster's whole lifecycle
-	NODES=1 tests/e2e.sh admission:: life::
+	NODES=1 tests/e2e/run.sh admission:: life::
 
 .PHONY: provider
 provider: ## Replace every host of clusters with local volumes under load, as managed Kubernetes does
-	ANNULUS_TARGET=local NODES=4 tests/e2e.sh $(or $(ONLY),provider::)
+	ANNULUS_TARGET=local NODES=4 tests/e2e/run.sh $(or $(ONLY),provider::)
 
 .PHONY: archive
 archive: ## Restore to a point in time and fail over, on Kubernetes with an S3 server: ARCHIVE_FIELDS=1000000, FOLLOW_ROUNDS=2
-	ANNULUS_TARGET=local NODES=1 tests/e2e.sh archive::
+	ANNULUS_TARGET=local NODES=1 tests/e2e/run.sh archive::
 
 # The oldest Kubernetes cannot inject the sidecar.
 .PHONY: versions
 versions: ## The lifecycle and sidecar tests on the oldest supported Kubernetes with Helm 3, and on the newest
-	ANNULUS_TARGET=local KUBERNETES=$(KUBERNETES_OLDEST) HELM=$(HELM_3) NODES=1 tests/e2e.sh admission:: life:: sidecar_from_the_manual
-	ANNULUS_TARGET=local KUBERNETES=$(KUBERNETES_NEWEST) NODES=1 tests/e2e.sh admission:: life:: sidecar::
+	ANNULUS_TARGET=local KUBERNETES=$(KUBERNETES_OLDEST) HELM=$(HELM_3) NODES=1 tests/e2e/run.sh admission:: life:: sidecar_from_the_manual
+	ANNULUS_TARGET=local KUBERNETES=$(KUBERNETES_NEWEST) NODES=1 tests/e2e/run.sh admission:: life:: sidecar::
 
 .PHONY: upgrade-chart
 upgrade-chart: ## Upgrade the previous release with Helm under load, roll back, upgrade again, and raise the data level
-	RELEASED='$(or $(COMMIT),$(FROM))' NODES=1 tests/e2e.sh $$(tests/ignored.sh $@)
+	RELEASED='$(or $(COMMIT),$(FROM))' NODES=1 tests/e2e/run.sh $$(tests/runner/ignored.sh $@)
 
 .PHONY: arm64
 arm64: ## Test an arm64 node under emulation: in a ring of x86-64 nodes, and on the data of each release
-	tests/arm64.sh
+	tests/packaging/arm64.sh
 
 .PHONY: macos-check
 macos-check: ## Check that the node and the kubectl plugin compile for macOS
-	tests/macos.sh
+	tests/packaging/macos.sh
 
 .PHONY: dockerfile-check
 dockerfile-check: ## Build the Dockerfile, run a ring in a container, and run the lifecycle test with the images
-	tests/dockerfile.sh
+	tests/packaging/dockerfile.sh
 
 .PHONY: e2e
 e2e: ## End-to-end tests on a real Kubernetes: all, or those whose names contain ONLY
-	names=$$(tests/ignored.sh e2e e2e-short); tests/e2e.sh $(or $(ONLY),$$names)
+	names=$$(tests/runner/ignored.sh e2e e2e-short); tests/e2e/run.sh $(or $(ONLY),$$names)
 
 .PHONY: e2e-short
 e2e-short: ## The most important of them: the operator with an API server, scaling, the sidecar and a host crash
-	tests/e2e.sh $$(tests/ignored.sh $@)
+	tests/e2e/run.sh $$(tests/runner/ignored.sh $@)
 
 .PHONY: cluster-check
 cluster-check: ## Check that the local Kubernetes has the features that the tests need
@@ -430,13 +430,13 @@ release: ## Build images, chart, binaries, component lists and checksums for ARC
 .PHONY: push
 push: ## Build a release and push its images: make push REGISTRY=registry.example.com/team
 	$(if $(REGISTRY),,$(error set REGISTRY, as in make push REGISTRY=registry.example.com/team))
-	tests/packages.sh skopeo=skopeo
+	tests/setup/packages.sh skopeo=skopeo
 	images/release.sh $(RELEASE)
 	images/push.sh '$(REGISTRY)' $(RELEASE)
 
 .PHONY: release-check
 release-check: ## Push a release to a registry, and install it on a Kubernetes that has nothing else from this checkout
-	tests/release.sh
+	tests/packaging/release.sh
 
 .PHONY: down
 down: ## Remove the local Kubernetes with everything in it

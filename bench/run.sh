@@ -43,7 +43,7 @@ compile "$host_arch" release annulus-bench
 program=$binaries/annulus-bench failed=()
 compile_with_pgo fast annulus-node
 export ANNULUS_NODE=$binaries/annulus-node
-PATH=$(tests/conda.sh kvrocks 2.14.0):$(tests/conda.sh redis-server 8.8.0):$PATH
+PATH=$(tests/setup/conda.sh kvrocks 2.14.0):$(tests/setup/conda.sh redis-server 8.8.0):$PATH
 # `growth` and `demand overload` open thousands of connections.
 ulimit -Sn hard
 for section; do "section_$section"; done

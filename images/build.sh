@@ -35,7 +35,7 @@ main() {
     [[ $name != node && $name != operator ]] || programs+=("annulus-$name")
   done
   # Install missing tools. Each argument is COMMAND_OR_FILE=DEBIAN_PACKAGE.
-  "$checkout/tests/packages.sh" buildah=buildah gcc=gcc strip=binutils /usr/include/stdio.h=libc6-dev
+  "$checkout/tests/setup/packages.sh" buildah=buildah gcc=gcc strip=binutils /usr/include/stdio.h=libc6-dev
   mkdir -p "$images"
   # Not a local variable, because the trap that removes the directory runs after main returns.
   work=$(mktemp -d)
@@ -72,7 +72,7 @@ add_files_of_pause() {
 
 add_files_of_shell() {
   local applet
-  "$checkout/tests/packages.sh" busybox=busybox-static
+  "$checkout/tests/setup/packages.sh" busybox=busybox-static
   cp "$script_dir/shell/Containerfile" "$1"
   install -d -m 1777 "$1/rootfs/tmp"
   install_program "$arch" "$(command -v busybox)" "$1/rootfs" /bin
@@ -83,7 +83,7 @@ add_files_of_shell() {
 
 add_files_of_redis() {
   add_files_of_shell "$1"
-  "$checkout/tests/packages.sh" redis-cli=redis-tools
+  "$checkout/tests/setup/packages.sh" redis-cli=redis-tools
   install_program "$arch" "$(command -v redis-cli)" "$1/rootfs" /bin
 }
 

@@ -5,7 +5,7 @@
 # compile_with_pgo PROFILE BINARY...: like `compile`, for the machine's own architecture.
 compile_with_pgo() {
   local counts
-  "$checkout/tests/packages.sh" redis-benchmark=redis-tools
+  "$checkout/tests/setup/packages.sh" redis-benchmark=redis-tools
   rustup --quiet component add llvm-tools
   rust_flag=-Cprofile-generate compile "$host_arch" "$1" annulus-node
   # Reuse the counts of an unchanged node, because new ones would recompile everything.

@@ -9,7 +9,7 @@ cd "${BASH_SOURCE[0]%/*}/.."
 registry=${1:?name a registry, such as registry.example.com/team}
 version=$(sed -n 's/^appVersion: //p' charts/annulus/Chart.yaml)
 read -ra flags <<<"${PUSH_FLAGS-}"
-tests/packages.sh skopeo=skopeo
+tests/setup/packages.sh skopeo=skopeo
 for image in annulus-node annulus-operator; do
   skopeo --policy images/policy.json copy --all "${flags[@]}" "oci-archive:${2:-dist/$version}/$image-$version.tar" \
     "docker://${registry%/}/$image:$version"

@@ -33,7 +33,7 @@ main() {
     grep -q "^${item#*:}$version" "charts/annulus/${item%%:*}" || die "charts/annulus/${item%%:*} does not match version $version"
   done
   # Report missing tools before the first long compilation.
-  tests/packages.sh buildah=buildah
+  tests/setup/packages.sh buildah=buildah
   for arch in "${architectures[@]}"; do need_toolchain "$arch"; done
   work=$(mktemp -d)
   trap 'remove_work "$work"' EXIT

@@ -18,7 +18,7 @@ need_toolchain() {
   [[ $1 != "$host_arch" ]] || return 0
   local cpu
   cpu=$(cpu_of "$1")
-  "$checkout/tests/packages.sh" "$cpu-linux-gnu-gcc=gcc-${cpu/_/-}-linux-gnu" "/usr/$cpu-linux-gnu/include/stdio.h=libc6-dev-$1-cross"
+  "$checkout/tests/setup/packages.sh" "$cpu-linux-gnu-gcc=gcc-${cpu/_/-}-linux-gnu" "/usr/$cpu-linux-gnu/include/stdio.h=libc6-dev-$1-cross"
   (cd "$checkout" && { [[ -d $(rustc --print sysroot)/lib/rustlib/$cpu-unknown-linux-gnu ]] || rustup target add "$cpu-unknown-linux-gnu"; })
 }
 

@@ -6,7 +6,7 @@ directory=${XDG_CACHE_HOME:-$HOME/.cache}/annulus/ycsb
 machine=$(uname -m)
 
 {
-  ../../tests/packages.sh mvn=maven "/usr/lib/$machine-linux-gnu/libjemalloc.so.2=libjemalloc2"
+  ../../tests/setup/packages.sh mvn=maven "/usr/lib/$machine-linux-gnu/libjemalloc.so.2=libjemalloc2"
   [[ $(java --version) == *' 17.'* ]] || {
     echo 'Cassandra 5.0 needs Java 17 on the PATH'
     exit 1

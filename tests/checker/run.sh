@@ -12,7 +12,7 @@ command -v go >/dev/null || {
   exit 1
 }
 # For each COMMAND=PACKAGE, installs the Debian package if the command is missing.
-"$script_dir/../packages.sh" redis-server=redis-server iptables-restore=iptables ip=iproute2 cc=gcc
+"$script_dir/../setup/packages.sh" redis-server=redis-server iptables-restore=iptables ip=iproute2 cc=gcc
 go build -C "$script_dir" -buildvcs=false -o "$cache/checker" .
 cc -O2 -Wall -Wextra -Werror -shared -fPIC "$script_dir/../faults/shim.c" -o "$cache/shim.so"
 exec "$cache/checker" -shim "$cache/shim.so" -out "$cache/runs" "$@"

@@ -24,7 +24,7 @@ cd "$servers"
 exec 8>.lock
 flock 8
 [[ ! -e .complete ]] || exit 0
-if prebuilt=$("$checkout/tests/conda.sh" kubernetes-server "$server_version" 2>conda.log); then
+if prebuilt=$("$checkout/tests/setup/conda.sh" kubernetes-server "$server_version" 2>conda.log); then
   ln -sf "${programs[@]/#/$prebuilt/}" .
 else
   compile

@@ -13,7 +13,7 @@ source "$script_dir/parts/settings.sh"
 
 main() {
   # Each argument is PROGRAM=PACKAGE: the Debian package is installed if the program is missing.
-  "$checkout/tests/packages.sh" etcd=etcd-server containerd=containerd ctr=containerd runc=runc \
+  "$checkout/tests/setup/packages.sh" etcd=etcd-server containerd=containerd ctr=containerd runc=runc \
     '/usr/lib/cni/ptp|/opt/cni/bin/ptp=containernetworking-plugins' \
     iptables=iptables ip=iproute2 sysctl=procps openssl=openssl
   mkdir -p "$bin"

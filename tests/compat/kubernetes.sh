@@ -4,7 +4,7 @@
 # saves its standard input as a script that the clients call. KEEP=1 leaves the cluster running afterwards.
 
 # Sets IN, the prefix for commands that access Kubernetes, and ANNULUS_TARGET, which is `local` if ../cluster/up.sh started Kubernetes.
-settings=$(NODES=3 "$here/../install.sh")
+settings=$(NODES=3 "$here/../cluster/install.sh")
 eval "$settings"
 [ "$ANNULUS_TARGET" = local ] || echo "clients have to reach the pods of this cluster by themselves" >&2
 cleanup() {

@@ -55,7 +55,7 @@ check() {
   fi
 }
 
-check redis-cli "$here/../packages.sh redis-cli=redis-tools" "$here/redis-cli.sh"
+check redis-cli "$here/../setup/packages.sh redis-cli=redis-tools" "$here/redis-cli.sh"
 check python "[ -x '$cache/python/bin/python' ] || python3 -m venv '$cache/python'; '$cache/python/bin/pip' install -q 'redis==8.2.1'" \
   "'$cache/python/bin/python' -W ignore '$here/python.py'"
 check valkey-glide "[ -x '$cache/python/bin/python' ] || python3 -m venv '$cache/python'; '$cache/python/bin/pip' install -q 'redis==8.2.1' 'valkey-glide==2.6.2'" \
@@ -77,7 +77,7 @@ if [ "$where" = sidecar ]; then
   headings="'Connect an application'"
 fi
 check documented "[ -x '$cache/python/bin/python' ] && [ -d '$cache/javascript/node_modules/ioredis' ] && [ -d '$cache/java-src/target/dependency' ] && \
-  $here/../packages.sh /usr/share/doc/ruby-redis=ruby-redis /usr/share/doc/php-redis=php-redis" \
+  $here/../setup/packages.sh /usr/share/doc/ruby-redis=ruby-redis /usr/share/doc/php-redis=php-redis" \
   "$here/documented.sh $headings"
 [ "$where" != kubernetes ] || check topology true "'$here/topology.sh' '$scripts/scale'"
 
@@ -102,10 +102,10 @@ check go-vet "[ -x '$cache/go' ] && [ -x '$cache/go-uses' ]" \
   "bash -c 'cd $cache/go-src && go vet . && cd $cache/go-uses-src && go vet .'"
 check java-uses "rm -rf '$cache/java-uses' && cp -r '$applications/java' '$cache/java-uses' && cd '$cache/java-uses' && mvn -q -B package dependency:copy-dependencies" \
   "java -cp '$cache/java-uses/target/classes:$cache/java-uses/target/dependency/*' Uses"
-check ruby-uses "$here/../packages.sh /usr/share/doc/ruby-sidekiq=ruby-sidekiq /usr/share/doc/ruby-sidekiq-cron=ruby-sidekiq-cron \
+check ruby-uses "$here/../setup/packages.sh /usr/share/doc/ruby-sidekiq=ruby-sidekiq /usr/share/doc/ruby-sidekiq-cron=ruby-sidekiq-cron \
   /usr/share/doc/ruby-rack-attack=ruby-rack-attack /usr/share/doc/ruby-activesupport=ruby-activesupport /usr/share/doc/ruby-redis-rack=ruby-redis-rack /usr/share/doc/ruby-redis-namespace=ruby-redis-namespace" \
   "ruby -W0 '$applications/ruby.rb'"
-check php-uses "$here/../packages.sh /usr/share/doc/php-illuminate-cache=php-illuminate-cache /usr/share/doc/php-symfony-cache=php-symfony-cache \
+check php-uses "$here/../setup/packages.sh /usr/share/doc/php-illuminate-cache=php-illuminate-cache /usr/share/doc/php-symfony-cache=php-symfony-cache \
   /usr/share/doc/php-redis=php-redis /usr/share/doc/php-predis=php-predis /usr/share/doc/php-illuminate-queue=php-illuminate-queue \
   /usr/share/doc/php-illuminate-redis=php-illuminate-redis /usr/share/doc/php-illuminate-session=php-illuminate-session /usr/share/doc/php-symfony-lock=php-symfony-lock \
   /usr/share/doc/php-symfony-rate-limiter=php-symfony-rate-limiter /usr/share/doc/php-symfony-redis-messenger=php-symfony-redis-messenger" \
@@ -121,7 +121,7 @@ fi
 
 # Migration from Redis. RIOT is one of the migration tools that are tested.
 export ANNULUS_RIOT="$cache/riot/target/dependency"
-check from-redis "$here/../packages.sh redis-server=redis-server && [ -x '$cache/python/bin/python' ] && mkdir -p '$cache/riot' && \
+check from-redis "$here/../setup/packages.sh redis-server=redis-server && [ -x '$cache/python/bin/python' ] && mkdir -p '$cache/riot' && \
   cp '$here/riot/pom.xml' '$cache/riot' && cd '$cache/riot' && mvn -q -B dependency:copy-dependencies" \
   "env ANNULUS_NODE='$target/debug/annulus-node' '$cache/python/bin/python' -W ignore '$here/from_redis.py'"
 
@@ -132,11 +132,11 @@ check other-servers "[ -x '$cache/python/bin/python' ] || python3 -m venv '$cach
 
 # The test suites of Redis and other projects, each against its own ring.
 if [ "$where" = loopback ]; then
-  check redis-tests "$here/../packages.sh redis-server=redis-server tclsh=tcl" \
+  check redis-tests "$here/../setup/packages.sh redis-server=redis-server tclsh=tcl" \
     "env ANNULUS_NODE='$target/debug/annulus-node' python3 '$here/redis_tests.py'"
   declare -A suite_minutes=([bullmq]=45 [redisson]=90)
   for suite in bullmq bullmq-tagged rq asynq redisson redis-py fakeredis redis-py-modules fakeredis-modules jsonpath redis-8; do
-    check "$suite-tests" "$here/../packages.sh ip=iproute2 && python3 '$here/suites.py' install $suite" \
+    check "$suite-tests" "$here/../setup/packages.sh ip=iproute2 && python3 '$here/suites.py' install $suite" \
       "env ANNULUS_NODE='$target/debug/annulus-node' python3 '$here/suites.py' run $suite" "${suite_minutes[$suite]-}"
   done
 fi

@@ -5,6 +5,6 @@ cd "${BASH_SOURCE[0]%/*}/../.."
 cache=${XDG_CACHE_HOME:-$HOME/.cache}/annulus
 export ANNULUS_NODE=${ANNULUS_NODE:-${CARGO_TARGET_DIR:-$cache/target}/debug/annulus-node}
 
-tests/packages.sh chromium=chromium
-programs=$(tests/pip.sh page playwright==1.55.0 pytest==8.4.2 redis==6.4.0)
+tests/setup/packages.sh chromium=chromium
+programs=$(tests/setup/pip.sh page playwright==1.55.0 pytest==8.4.2 redis==6.4.0)
 exec "$programs/pytest" -p no:cacheprovider --tb=short tests/page "$@"

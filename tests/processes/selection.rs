@@ -1,4 +1,4 @@
-//! Checks that `tests/ignored.sh` can find each ignored test, so that none is left out of every make target by mistake.
+//! Checks that `tests/runner/ignored.sh` can find each ignored test, so that none is left out of every make target by mistake.
 
 use anyhow::{Context, ensure};
 use std::collections::BTreeSet;
@@ -25,7 +25,7 @@ fn each_ignored_test_names_its_make_target_and_has_a_unique_name() -> anyhow::Re
         ensure!(makefile.contains(&format!("\n{target}: ##")), "{attribute} names an unknown target");
         targets.push(target);
     }
-    let selected = output_of(Command::new("./ignored.sh").args(BTreeSet::from_iter(&targets)))?;
+    let selected = output_of(Command::new("runner/ignored.sh").args(BTreeSet::from_iter(&targets)))?;
     let mut names = BTreeSet::new();
     for name in selected.lines() {
         ensure!(names.insert(name), "two ignored tests are named {name}");

@@ -1,4 +1,4 @@
-//! Checks that nodes of different CPU architectures can share a ring. `tests/arm64.sh` runs this test.
+//! Checks that nodes of different CPU architectures can share a ring. `tests/packaging/arm64.sh` runs this test.
 
 use super::contents::{self, Phase};
 use super::ring::{self, NODES, Ring, USERS, WAIT_TIMEOUT};

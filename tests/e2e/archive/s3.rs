@@ -1,4 +1,4 @@
-//! Runs SeaweedFS as an S3 server, in the isolated network of the local Kubernetes. `tests/e2e.sh` installs it.
+//! Runs SeaweedFS as an S3 server, in the isolated network of the local Kubernetes. `tests/e2e/run.sh` installs it.
 
 use anyhow::{Context, ensure};
 use serde_json::json;

@@ -1,17 +1,16 @@
 #!/usr/bin/env bash
 # Runs end-to-end tests on a real Kubernetes, and operator tests that need only its API server.
 #
-#   e2e.sh FILTER...    the tests whose names, with their modules, contain a FILTER
+#   run.sh FILTER...    the tests whose names, with their modules, contain a FILTER
 #
 # NODES is the number of hosts, each in its own zone (default: 3). KEEP=1 leaves the cluster up.
 #
 # install.sh starts the cluster, installs the operator, and prints two variables that this script uses. IN is a command prefix,
 # possibly empty, that runs a command in the cluster's network. ANNULUS_TARGET is "local" if cluster/up.sh started the cluster.
 set -euo pipefail
-tests_dir=$(cd "${BASH_SOURCE[0]%/*}" && pwd)
+cd "${BASH_SOURCE[0]%/*}/../.."
 export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-${XDG_CACHE_HOME:-$HOME/.cache}/annulus/target}
-cd "$tests_dir/.."
-(($#)) || { echo "usage: e2e.sh FILTER..." >&2 && exit 2; }
+(($#)) || { echo "usage: run.sh FILTER..." >&2 && exit 2; }
 cargo_test=(cargo test --workspace --locked --offline)
 installed=(--namespace annulus-system -l app.kubernetes.io/name=annulus-operator)
 result=0
@@ -41,27 +40,27 @@ run_operator_tests() {
 scale_operator() { $IN kubectl scale deployment "${installed[@]}" --replicas="$1"; }
 
 # Build and download outside the cluster's network, which cannot reach a package registry.
-"$tests_dir/build.sh" test --no-run --test e2e --test operator
-"$tests_dir/build.sh" build --bin kubectl-annulus
+tests/cluster/build.sh test --no-run --test e2e --test operator
+tests/cluster/build.sh build --bin kubectl-annulus
 e2e_tests=$(list e2e "$@")
 # These tests start from an earlier release, which install.sh installs only if RELEASED names it.
 [[ -n ${RELEASED-} ]] || e2e_tests=$(sed '/^upgrade::/d' <<<"$e2e_tests")
 operator_tests=$(list operator "$@" | sed -n '/^api_server::/p')
 for filter; do
-  [[ "$e2e_tests $operator_tests" == *"$filter"* ]] || { echo "e2e.sh: no test matches $filter" >&2 && exit 2; }
+  [[ "$e2e_tests $operator_tests" == *"$filter"* ]] || { echo "no end-to-end test matches $filter" >&2 && exit 2; }
 done
 # The S3 server.
-[[ $e2e_tests != *archive::* ]] || PATH=$PATH:$("$tests_dir/conda.sh" seaweedfs 4.18)
-[[ $e2e_tests != *from_redis::* ]] || "$tests_dir/packages.sh" redis-server=redis-server
+[[ $e2e_tests != *archive::* ]] || PATH=$PATH:$(tests/setup/conda.sh seaweedfs 4.18)
+[[ $e2e_tests != *from_redis::* ]] || tests/setup/packages.sh redis-server=redis-server
 images/build.sh shell
 
-cluster_variables=$(NODES=${NODES:-3} "$tests_dir/install.sh")
+cluster_variables=$(NODES=${NODES:-3} tests/cluster/install.sh)
 eval "$cluster_variables"
-[[ $e2e_tests != *autoscaling::* || $ANNULUS_TARGET != local ]] || "$tests_dir/cluster/metrics.sh"
+[[ $e2e_tests != *autoscaling::* || $ANNULUS_TARGET != local ]] || tests/cluster/metrics.sh
 $IN helm test annulus --namespace annulus-system
 [[ -z $operator_tests ]] || run_operator_tests
 [[ -z $e2e_tests ]] || run e2e "$e2e_tests"
 if [[ -z ${KEEP-} && $ANNULUS_TARGET == local ]]; then
-  "$tests_dir/cluster/down.sh"
+  tests/cluster/down.sh
 fi
 exit "$result"

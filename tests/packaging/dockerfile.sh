@@ -2,7 +2,7 @@
 # Runs the `docker` commands of the quick start with Buildah and Podman, and then the lifecycle test with their images. Needs root.
 # No image is pulled: the builder is assembled from the same Debian packages as the default one, and from this machine's Rust.
 set -euo pipefail
-cd "${BASH_SOURCE[0]%/*}/.."
+cd "${BASH_SOURCE[0]%/*}/../.."
 source tests/cluster/parts/settings.sh
 source images/toolchain.sh
 
@@ -10,14 +10,14 @@ main() {
   local name
   need_root
   grep -qF "/rust:$(rustc --version | cut -d' ' -f2)-" Dockerfile || die "the Dockerfile and rust-toolchain.toml name different versions"
-  tests/packages.sh buildah=buildah podman=podman runc=runc debootstrap=debootstrap /usr/lib/cni/portmap=containernetworking-plugins \
+  tests/setup/packages.sh buildah=buildah podman=podman runc=runc debootstrap=debootstrap /usr/lib/cni/portmap=containernetworking-plugins \
     iptables=iptables ip=iproute2 redis-cli=redis-tools curl=curl
   work=$(mktemp -d)
   trap 'remove_work "$work"' EXIT
   assemble_builder
   run_documented build
   # The published ports and their firewall rules exist only in this namespace.
-  work=$work unshare --net --mount tests/dockerfile.sh --ring
+  work=$work unshare --net --mount tests/packaging/dockerfile.sh --ring
   for name in node operator; do
     isolated_buildah "$work" push --quiet "localhost/annulus-$name:dev" "docker-archive:$work/$name.tar:localhost/annulus-$name:dev"
   done
@@ -53,7 +53,7 @@ docker() {
 # run_documented SUBCOMMAND: runs the commands of the quick start that start with `docker SUBCOMMAND`.
 run_documented() {
   local commands
-  commands=$(tests/commands-of.sh quick-start | grep "^docker $1 " | uniq)
+  commands=$(tests/manual/commands-of.sh quick-start | grep "^docker $1 " | uniq)
   eval "$commands"
 }
 

@@ -1,13 +1,13 @@
 #!/usr/bin/env bash
 # Checks that the node and the kubectl plugin compile for macOS without warnings. Linking would need Apple's SDK, so nothing is run.
 set -euo pipefail
-cd "${BASH_SOURCE[0]%/*}/.."
+cd "${BASH_SOURCE[0]%/*}/../.."
 cache=${XDG_CACHE_HOME:-$HOME/.cache}/annulus
 target=aarch64-apple-darwin
 
-rust=$(tests/conda.sh rust 1.96.0 "rust-std-$target")
+rust=$(tests/setup/conda.sh rust 1.96.0 "rust-std-$target")
 # Zig compiles the C code of dependencies.
-zig=$(tests/pip.sh zig cargo-zigbuild==0.24.1 ziglang==0.16.0)
+zig=$(tests/setup/pip.sh zig cargo-zigbuild==0.24.1 ziglang==0.16.0)
 
 export PATH=$zig:$rust:$PATH CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-$cache/target}/macos RUSTFLAGS='-D warnings'
 unset RUSTC_WORKSPACE_WRAPPER

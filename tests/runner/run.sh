@@ -4,7 +4,7 @@
 #
 #   run.sh PART...
 set -euo pipefail
-cd "${BASH_SOURCE[0]%/*}/.."
+cd "${BASH_SOURCE[0]%/*}/../.."
 logs=${XDG_CACHE_HOME:-$HOME/.cache}/annulus/logs
 mkdir -p "$logs"
 failed=()
@@ -47,6 +47,6 @@ for part; do cat "$logs/$part.duration"; done | sort -rn
 ((${#failed[@]})) || exit 0
 for part in "${failed[@]}"; do
   printf '\nFAILED: make %s (the full output is in %s)\n' "$part" "$logs/$part.log"
-  tests/failures.awk -v part="$part" "$logs/$part.log"
+  tests/runner/failures.awk -v part="$part" "$logs/$part.log"
 done
 exit 1

@@ -3,10 +3,10 @@
 # commands verbatim. The ring's data is in a temporary home directory. Its ports must be free.
 set -euo pipefail
 shopt -s expand_aliases
-cd "${BASH_SOURCE[0]%/*}/.."
-tests/packages.sh cc=build-essential redis-cli=redis-tools curl=curl jq=jq
-python=$(tests/pip.sh cart redis==8.2.1)
-grpcurl=$(tests/conda.sh grpcurl 1.9.3)
+cd "${BASH_SOURCE[0]%/*}/../.."
+tests/setup/packages.sh cc=build-essential redis-cli=redis-tools curl=curl jq=jq
+python=$(tests/setup/pip.sh cart redis==8.2.1)
+grpcurl=$(tests/setup/conda.sh grpcurl 1.9.3)
 PATH=$python:$grpcurl:$PATH
 export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-${XDG_CACHE_HOME:-$HOME/.cache}/annulus/target}
 export CARGO_HOME=${CARGO_HOME:-$HOME/.cargo} RUSTUP_HOME=${RUSTUP_HOME:-$HOME/.rustup}

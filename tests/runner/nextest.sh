@@ -6,7 +6,7 @@ version=0.9.132
 if command -v cargo-nextest >/dev/null; then
   :
 elif command -v micromamba >/dev/null; then
-  PATH=$PATH:$("${BASH_SOURCE[0]%/*}/conda.sh" cargo-nextest $version)
+  PATH=$PATH:$("${BASH_SOURCE[0]%/*}/../setup/conda.sh" cargo-nextest $version)
 else
   root=${XDG_CACHE_HOME:-$HOME/.cache}/annulus/nextest-$version
   [[ -x $root/bin/cargo-nextest ]] || env -u RUSTC_WORKSPACE_WRAPPER cargo install --locked --debug --root "$root" "cargo-nextest@$version"

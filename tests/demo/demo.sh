@@ -3,15 +3,13 @@
 # and scales it to five nodes and back under load.
 # KEEP=1 leaves everything running and prints how to connect.
 set -euo pipefail
-script_dir=$(cd "${BASH_SOURCE[0]%/*}" && pwd)
-checkout=$(cd "$script_dir/.." && pwd)
+cd "${BASH_SOURCE[0]%/*}/../.."
 export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-${XDG_CACHE_HOME:-$HOME/.cache}/annulus/target}
-cd "$checkout"
 
-"$script_dir/build.sh" build --bin annulus-node --bin annulus-operator --bin annulus-demo
+tests/cluster/build.sh build --bin annulus-node --bin annulus-operator --bin annulus-demo
 # install.sh prints variable assignments. $IN is the prefix for commands that access Kubernetes. $ANNULUS_TARGET is the kind of
 # Kubernetes cluster: local (started by cluster/up.sh), kind, or context (an existing cluster).
-settings=$("$script_dir/install.sh")
+settings=$(tests/cluster/install.sh)
 eval "$settings"
 
 # Remove anything left by an earlier demo.
@@ -42,7 +40,7 @@ The cluster stays up. To talk to it:
 Remove everything: make down
 EOF
 elif [[ $ANNULUS_TARGET == local ]]; then
-  "$script_dir/cluster/down.sh"
+  tests/cluster/down.sh
 else
   $IN kubectl delete kvc/demo --wait=true --timeout=120s
   $IN helm uninstall annulus --namespace annulus-system

@@ -4,7 +4,7 @@
 #
 #   ignored.sh TARGET...
 set -euo pipefail
-cd "${BASH_SOURCE[0]%/*}/.."
+cd "${BASH_SOURCE[0]%/*}/../.."
 for target; do
   # shellcheck disable=SC2016 # awk expands these
   find bench crates node operator tests -name '*.rs' -exec awk -v ending=": make $target\"]" '

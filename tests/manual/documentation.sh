@@ -6,10 +6,9 @@
 #
 # try-check.sh and dockerfile.sh cover the parts of quick-start that need no Kubernetes.
 set -euo pipefail
-tests_dir=$(cd "${BASH_SOURCE[0]%/*}" && pwd)
+cd "${BASH_SOURCE[0]%/*}/../.."
 export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-${XDG_CACHE_HOME:-$HOME/.cache}/annulus/target}
 export PATH=$CARGO_TARGET_DIR/debug:$PATH
-cd "$tests_dir/.."
 
 # Prints the contents of a page's sh blocks, which are run as one script.
 scripts_of() { awk '/^```/ { inside = /sh$/; next } inside' "docs/$1.md"; }
@@ -26,7 +25,7 @@ run_page() {
       # Skipped: the images were built locally.
       'docker build '*) continue ;;
       # This script takes the place of the interactive shell.
-      *'in-cluster.sh bash') "${command% bash}" "$tests_dir/documentation.sh" --quick-start-shell ;;
+      *'in-cluster.sh bash') "${command% bash}" tests/manual/documentation.sh --quick-start-shell ;;
       # redis-cli exits with 0 even after an error reply.
       *'redis-cli '*'set greeting hello') eval "$command" | diff - <(echo OK) ;;
       *'redis-cli '*'get greeting') eval "$command" | diff - <(echo hello) ;;
@@ -34,13 +33,13 @@ run_page() {
       */spec/restore/follow*) continue ;;
       *) eval "$command" ;;
     esac
-  done 3< <(tests/commands-of.sh "$@" | sed "s/HOST/${HOST-}/g")
+  done 3< <(tests/manual/commands-of.sh "$@" | sed "s/HOST/${HOST-}/g")
 }
 
 quick_start_on_kubernetes() {
   # The README must show the manifest that its commands apply.
   awk '/^```/ { inside = /yaml/; next } inside && !/^#/' README.md | diff - <(grep -v '^#' examples/cluster.yaml)
-  if [[ $("$tests_dir/cluster/target.sh") == *TARGET=local* ]]; then
+  if [[ $(tests/cluster/target.sh) == *TARGET=local* ]]; then
     run_page quick-start '/^### Without Docker/,$'
     make down
   else
@@ -111,8 +110,8 @@ case ${1-} in
 esac
 pages=("$@")
 (($#)) || pages=(quick-start connect scale monitor troubleshooting upgrade disaster-recovery replace-a-host security teams remove)
-"$tests_dir/packages.sh" redis-cli=redis-tools
-"$tests_dir/build.sh" build --bin annulus-node --bin annulus-operator --bin kubectl-annulus
+tests/setup/packages.sh redis-cli=redis-tools
+tests/cluster/build.sh build --bin annulus-node --bin annulus-operator --bin kubectl-annulus
 kubernetes_pages=()
 for name in "${pages[@]}"; do
   case $name in
@@ -122,6 +121,6 @@ for name in "${pages[@]}"; do
 done
 ((${#kubernetes_pages[@]})) || exit 0
 # install.sh prints shell variables. One is IN, the prefix that runs a command in the Kubernetes cluster's network.
-settings=$(NODES=3 "$tests_dir/install.sh")
+settings=$(NODES=3 tests/cluster/install.sh)
 eval "$settings"
-$IN "$tests_dir/documentation.sh" --inside "${kubernetes_pages[@]}"
+$IN tests/manual/documentation.sh --inside "${kubernetes_pages[@]}"

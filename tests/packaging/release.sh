@@ -5,7 +5,7 @@
 #   ANNULUS_PROFILE    the Cargo profile (default: dev, which reuses the binaries of the other tests)
 #   ARCHITECTURES      as for images/release.sh
 set -euo pipefail
-folder=$(cd "${BASH_SOURCE[0]%/*}" && pwd)
+folder=$(cd "${BASH_SOURCE[0]%/*}/.." && pwd)
 export ANNULUS_PROFILE=${ANNULUS_PROFILE:-dev} ANNULUS_CLUSTER_NAME=release
 # These files define need_root, spawn, await, load_image, $checkout (the repository) and $run (the cluster's state directory).
 for part in settings processes nodes; do
@@ -29,7 +29,7 @@ cd annulus-*-linux-*/
 "$folder/cluster/up.sh" --nodes 3
 
 # The registry listens on the loopback interface of the cluster's network, from which containerd pulls without TLS.
-"$checkout/tests/packages.sh" docker-registry=docker-registry skopeo=skopeo
+"$checkout/tests/setup/packages.sh" docker-registry=docker-registry skopeo=skopeo
 registry=localhost:5000/team
 echo "{version: 0.1, storage: {filesystem: {rootdirectory: $run/registry}}, http: {addr: '127.0.0.1:5000'}}" >"$run/registry.yaml"
 spawn registry daemons docker-registry serve "$run/registry.yaml"
@@ -55,7 +55,7 @@ in_cluster kubectl apply -f examples/cluster.yaml
 in_cluster kubectl wait kvc/demo --for=condition=Ready --timeout=5m
 in_cluster kubectl annulus status demo
 # Install the Debian package redis-tools if redis-cli is missing.
-"$checkout/tests/packages.sh" redis-cli=redis-tools
+"$checkout/tests/setup/packages.sh" redis-cli=redis-tools
 url=$(in_cluster kubectl annulus url demo)
 in_cluster redis-cli -u "$url" --no-auth-warning set greeting hello
 [[ $(in_cluster redis-cli -u "$url" --no-auth-warning get greeting) == hello ]]

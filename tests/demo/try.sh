@@ -3,14 +3,14 @@
 # nodes, and a restarted ring keeps the size that it was scaled to.
 #   PORT=7001    the first node's RESP port
 set -euo pipefail
-cd "${BASH_SOURCE[0]%/*}/.."
+cd "${BASH_SOURCE[0]%/*}/../.."
 cache=${XDG_CACHE_HOME:-$HOME/.cache}/annulus
 export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-$cache/target}
 
 # A node may keep 900 files open, and macOS allows 256 by default.
 [[ $(ulimit -Sn) == unlimited ]] || (($(ulimit -Sn) >= 1024)) || ulimit -Sn 1024
 # Each argument is COMMAND=PACKAGE: the Debian package is installed if the command is missing.
-tests/packages.sh cc=build-essential redis-cli=redis-tools ||
+tests/setup/packages.sh cc=build-essential redis-cli=redis-tools ||
   echo "continuing anyway: only the C compiler is required, and any Redis client can replace redis-cli" >&2
 [[ -x $CARGO_TARGET_DIR/try/annulus-node ]] || echo "building the node: the first build takes about 5 minutes on two cores" >&2
 cargo build --locked --profile try --package annulus-node

@@ -4,14 +4,13 @@
 #
 #   build.sh ARGUMENT...    arguments for cargo, for example: build.sh build --bin annulus-node
 set -euo pipefail
-script_dir=$(cd "${BASH_SOURCE[0]%/*}" && pwd)
+cd "${BASH_SOURCE[0]%/*}/../.."
 export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-${XDG_CACHE_HOME:-$HOME/.cache}/annulus/target}
-cd "$script_dir/.."
 # Sets ANNULUS_TARGET to the kind of Kubernetes cluster that will be used.
-eval "$("$script_dir/cluster/target.sh")"
+eval "$(tests/cluster/target.sh)"
 tools_pid=
 if [[ $ANNULUS_TARGET == local ]]; then
-  "$script_dir/cluster/tools.sh" &
+  tests/cluster/tools.sh &
   tools_pid=$!
 fi
 [[ -d $CARGO_TARGET_DIR/debug/deps ]] || echo "compiling Annulus: the first build takes about 10 minutes on two cores" >&2

@@ -1,4 +1,4 @@
-# When the alerts of the chart fire, for promtool: see alerts.sh.
+# When the alerts of the chart fire, for promtool: see chart.sh.
 rule_files: [rules.yaml]
 evaluation_interval: 1m
 tests:

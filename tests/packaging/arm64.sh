@@ -7,7 +7,7 @@
 # Run this on an idle machine. The emulator translates a command's code when it is first executed, which can take a second of CPU time.
 # If a node sends no heartbeat for that long, its peers disconnect, and the command fails.
 set -euo pipefail
-cd "${BASH_SOURCE[0]%/*}/.."
+cd "${BASH_SOURCE[0]%/*}/../.."
 source tests/cluster/parts/settings.sh
 source images/toolchain.sh
 export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-$cache/target}
@@ -21,7 +21,7 @@ emulated() {
     exec "$@"' - "$@"
 }
 
-tests/packages.sh qemu-aarch64=qemu-user
+tests/setup/packages.sh qemu-aarch64=qemu-user
 need_toolchain arm64
 compile amd64 dev annulus-node
 # An emulated development build is too slow for the time limit of scripts.

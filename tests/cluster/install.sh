@@ -1,15 +1,15 @@
 #!/usr/bin/env bash
-# Starts a Kubernetes cluster (see cluster/target.sh), builds the images, and installs the operator with Helm.
+# Starts a Kubernetes cluster (see target.sh), builds the images, and installs the operator with Helm.
 # Prints the shell variables for accessing the cluster, for use with eval. One of them is IN, the prefix for commands that access the
 # cluster. All other output goes to standard error.
 # NODES=K creates K Kubernetes nodes, each in its own zone. It is ignored if CONTEXT selects an existing cluster.
 # RELEASED=VERSION installs that release instead. The current images are loaded too, for an upgrade.
 # PREBUILT=DIRECTORY takes the images from its node.tar and operator.tar instead of building them.
 set -euo pipefail
-tests_directory=$(cd "${BASH_SOURCE[0]%/*}" && pwd)
+tests_directory=$(cd "${BASH_SOURCE[0]%/*}/.." && pwd)
 checkout=$(cd "$tests_directory/.." && pwd)
 # Defines `say`, which prints a progress line, and `images`, the directory of the built images.
-# shellcheck source=cluster/parts/settings.sh
+# shellcheck source=parts/settings.sh
 source "$tests_directory/cluster/parts/settings.sh"
 namespace=${OPERATOR_NAMESPACE:-annulus-system}
 

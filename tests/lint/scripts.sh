@@ -2,16 +2,16 @@
 # Lints the shell and Python scripts, and type-checks the ring page's JavaScript. Also checks the Go code of the checker and the YCSB client with gofmt,
 # go vet and go test. Installs missing tools, except for Go.
 set -euo pipefail
-cd "${BASH_SOURCE[0]%/*}/.."
+cd "${BASH_SOURCE[0]%/*}/../.."
 ruff_version=0.17.8
 typescript_version=5.9.3
 exit_code=0
 
 # Each argument is COMMAND=PACKAGE: the Debian package is installed if the command is missing.
-tests/packages.sh shellcheck=shellcheck npx=npm
+tests/setup/packages.sh shellcheck=shellcheck npx=npm
 git ls-files -z '*.sh' | xargs -0 shellcheck --severity=warning || exit_code=1
 
-programs=$(tests/pip.sh ruff "ruff==$ruff_version")
+programs=$(tests/setup/pip.sh ruff "ruff==$ruff_version")
 git ls-files -z '*.py' | xargs -0 "$programs/ruff" check --quiet || exit_code=1
 
 npx --yes --prefer-offline --package "typescript@$typescript_version" tsc --project node/src/server/http/page || exit_code=1
