@@ -35,7 +35,8 @@ main() {
     [[ $name != node && $name != operator ]] || programs+=("annulus-$name")
   done
   # Install missing tools. Each argument is COMMAND_OR_FILE=DEBIAN_PACKAGE.
-  "$checkout/tests/setup/packages.sh" buildah=buildah gcc=gcc strip=binutils /usr/include/stdio.h=libc6-dev
+  "$checkout/tests/setup/packages.sh" gcc=gcc strip=binutils /usr/include/stdio.h=libc6-dev
+  need_buildah
   mkdir -p "$images"
   # Not a local variable, because the trap that removes the directory runs after main returns.
   work=$(mktemp -d)

@@ -33,7 +33,9 @@ main() {
     grep -q "^${item#*:}$version" "charts/annulus/${item%%:*}" || die "charts/annulus/${item%%:*} does not match version $version"
   done
   # Report missing tools before the first long compilation.
-  tests/setup/packages.sh buildah=buildah
+  need_buildah
+  tests/setup/packages.sh python3=python3
+  python3 -c 'import tomllib' || die "needs Python 3.11 or later"
   for arch in "${architectures[@]}"; do need_toolchain "$arch"; done
   work=$(mktemp -d)
   trap 'remove_work "$work"' EXIT

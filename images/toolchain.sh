@@ -71,6 +71,12 @@ install_program() {
   done < <(libraries_of "$1" "$2")
 }
 
+# Installs Buildah if it is missing, and fails if it is too old.
+need_buildah() {
+  "$checkout/tests/setup/packages.sh" buildah=buildah
+  [[ $(buildah build --help) == *--build-context* ]] || die "needs Buildah 1.27 or later, but found $(buildah --version)"
+}
+
 # isolated_buildah DIRECTORY ARGUMENT...: runs buildah with its storage in DIRECTORY, so that the host's container storage is not affected.
 isolated_buildah() { buildah --root "$1/store" --runroot "$1/run" --storage-driver vfs "${@:2}"; }
 

@@ -10,18 +10,18 @@ env:
 
 jobs:
   build:
-    # Use the oldest available runner, because the binaries need at least the glibc version that they were built with.
-    runs-on: ubuntu-22.04
+    runs-on: ubuntu-24.04
+    # The binaries need the glibc that they were built with, and this is the oldest Debian with Buildah 1.27 or later. The build
+    # installs its packages, and rustup the version in rust-toolchain.toml. Buildah needs privileges to create namespaces.
+    container:
+      image: rust:1-bookworm
+      options: --privileged
     permissions:
       contents: read
     steps:
       - uses: actions/checkout@v4
       - name: The tag is that of the version
         run: grep -qx "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
-      - uses: actions/setup-python@v5
-        with:
-          python-version: "3.12"
-      - run: sudo apt-get update && sudo apt-get install --yes buildah gcc-aarch64-linux-gnu libc6-dev-arm64-cross redis-tools
       - run: make release RELEASE=dist
       - uses: actions/upload-artifact@v4
         with:
@@ -44,6 +44,7 @@ jobs:
       - name: Images, each under one name for both architectures
         env:
           GITHUB_TOKEN: ${{ github.token }}
+          REGISTRY_AUTH_FILE: ${{ runner.temp }}/auth.json
         run: |
           skopeo login --username "$GITHUB_ACTOR" --password-stdin ghcr.io <<<"$GITHUB_TOKEN"
           images/push.sh "${REGISTRY,,}" dist
