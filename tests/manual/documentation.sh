@@ -19,6 +19,7 @@ run_page() {
   while read -r command <&3; do
     printf '%s: $ %s\n' "$1" "$command"
     case $command in
+      'annulus-node dev '*' &') start_ring "$command" ;;
       *' &') eval "$command" && sleep 3 ;;
       # 124 is the exit code after a timeout.
       *--watch* | *port-forward*) eval "timeout --foreground 20 $command" || (($? == 124)) ;;
@@ -31,9 +32,56 @@ run_page() {
       *'redis-cli '*'get greeting') eval "$command" | diff - <(echo hello) ;;
       # Skipped: `demo` is not a standby. The end-to-end tests cover failover.
       */spec/restore/follow*) continue ;;
+      # Confirms the plan.
+      'kubectl annulus restore '*) eval "$command" <<<y ;;
       *) eval "$command" ;;
     esac
-  done 3< <(tests/manual/commands-of.sh "$@" | sed "s/HOST/${HOST-}/g")
+  done 3< <(tests/manual/commands-of.sh "$@" | sed "s/HOST/${HOST-}/g; s/--until [0-9][^ ]*/--until ${UNTIL-}/; s|/tmp/|${scratch-}/|g")
+}
+
+# await COMMAND...: repeats a command until it succeeds.
+await() {
+  local deadline=$((SECONDS + 300))
+  until "$@"; do
+    ((SECONDS < deadline)) || { echo "timed out: $*" >&2 && return 1; }
+    sleep 1
+  done
+}
+
+# start_ring COMMAND: runs a command that starts a local ring in the background, and waits for the ring. The first ring gets a key.
+start_ring() {
+  local log
+  log=$(mktemp -p "$scratch")
+  eval "${1%&} >$log &"
+  await grep -qx ready "$log"
+  [[ $1 == *--resp-port* ]] || redis-cli -p 7001 set greeting hello | diff - <(echo OK)
+}
+
+# Sends a command to database 8 of the cluster `demo`.
+database_8() { redis-cli --no-auth-warning -u "$(kubectl annulus url demo)" -n 8 "$@"; }
+
+# archive_to_volume SETTINGS: makes `demo` back up to a volume. SETTINGS is the value of `continuous`.
+archive_to_volume() {
+  kubectl apply -f - <<<'{"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "backups"},
+    "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}}'
+  kubectl patch kvc/demo --type=merge -p '{"spec":{"backup":{"to":"pvc://backups/demo","continuous":'"$1"'}}}'
+}
+
+# Succeeds if the list of backups contains a text.
+lists() { kubectl annulus backups demo >"$scratch/backups" && grep -qF -- "$1" "$scratch/backups"; }
+
+# Makes the mistake that docs/backup.md undoes, and runs that page.
+backup_page() {
+  database_8 set cart apple | diff - <(echo OK)
+  archive_to_volume '{"keepDays": 7}'
+  await lists 'restorable from'
+  database_8 flushdb | diff - <(echo OK)
+  await lists 'undone by --until'
+  UNTIL=$(sed -n 's/.*undone by --until \([^ ]*\) --database 8.*/\1/p' "$scratch/backups") run_page backup
+  database_8 get cart | diff - <(echo apple)
+  redis-cli -p 7101 get greeting | diff - <(echo hello)
+  # The local rings.
+  kill %?/one %?/two
 }
 
 quick_start_on_kubernetes() {
@@ -79,7 +127,8 @@ wait_until_ready() { kubectl wait kvc/demo --for=condition=Ready --timeout=5m; }
 on_kubernetes() {
   local name
   # Stop the commands in the background, which would keep a pipe for the output open. Remove the files that the commands write.
-  trap 'jobs -pr | xargs -r kill; rm -f demo-report.txt alerts.yaml' EXIT
+  scratch=$(mktemp -d)
+  trap 'jobs -pr | xargs -r kill; wait; rm -rf demo-report.txt alerts.yaml "$scratch"' EXIT
   remove_annulus
   run_page install
   kubectl create deployment my-application --image=localhost/shell:1 -- sleep infinity
@@ -87,10 +136,12 @@ on_kubernetes() {
   for name; do
     [[ $name == remove ]] || wait_until_ready
     case $name in
+      backup)
+        backup_page
+        continue
+        ;;
       disaster-recovery)
-        kubectl apply -f - <<<'{"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "backups"},
-          "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}}'
-        kubectl patch kvc/demo --type=merge -p '{"spec":{"backup":{"to":"pvc://backups/demo"}}}'
+        archive_to_volume null
         kubectl annulus backup demo
         scripts_of "$name" | bash -euo pipefail
         ;;
@@ -109,8 +160,8 @@ case ${1-} in
   --quick-start-shell) quick_start_shell; exit ;;
 esac
 pages=("$@")
-(($#)) || pages=(quick-start connect scale monitor troubleshooting upgrade disaster-recovery replace-a-host security teams remove)
-tests/setup/packages.sh redis-cli=redis-tools
+(($#)) || pages=(quick-start connect scale monitor troubleshooting upgrade backup disaster-recovery replace-a-host security teams remove)
+tests/setup/packages.sh redis-cli=redis-tools jq=jq
 tests/cluster/build.sh build --bin annulus-node --bin annulus-operator --bin kubectl-annulus
 kubernetes_pages=()
 for name in "${pages[@]}"; do
