@@ -49,7 +49,7 @@ pub(crate) async fn object(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
         },
         (b"idletime", _) => Err(CommandError::Unsupported {
             command: String::from("object idletime"),
-            reason: "is not available: reads do not record an access time",
+            reason: "is not available: access times are approximate, and only LRU eviction records them",
         }),
         _ => help::or_unknown("OBJECT", arguments),
     }
