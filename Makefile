@@ -19,7 +19,7 @@ export ANNULUS_PROGRAMS_BUILT := 1
 
 # Using Clippy as the compiler lets lint and tests share one build. It skips some optimisations, so binaries for users and
 # benchmarks are compiled by rustc.
-TESTS := test test-system test-all ci check lint plant planted-check rustdoc unit unit-system unit-long documentation page reference sim sim-short soak planted faults faults-short faults-planted sick outage linearizability linearizability-short upgrade life e2e e2e-short demo-check compat fuzz crds bench-short release-check provider archive versions upgrade-chart arm64 keep-release
+TESTS := test test-system test-all ci check lint harnesses plant planted-check rustdoc unit unit-system unit-long documentation page reference sim sim-short soak planted faults faults-short faults-planted sick outage linearizability linearizability-short upgrade life e2e e2e-short demo-check compat compat-long fuzz crds bench-short release-check provider archive versions upgrade-chart arm64 keep-release
 $(TESTS): export RUSTC_WORKSPACE_WRAPPER := $(CURDIR)/tests/runner/rustc.sh
 # CI builds once, so it needs no incremental compilation. Fewer codegen units mean less work, but
 # also less parallelism on more than two CPUs.
@@ -55,8 +55,10 @@ KUBERNETES_NEWEST := 1.37.3
 HELM_3 := 3.15.1
 
 .PHONY: help
-help: ## List the targets
-	@grep -hE '^[a-z0-9-]+:.*## ' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 16
+help:
+	@awk -F ':.*## ' '/^##@ / { print "\n" substr($$0, 5) } /^[a-z0-9-]+:.*## / { printf "  %-22s %s\n", $$1, $$2 }' Makefile
+
+##@ Start here
 
 .PHONY: try
 try: ## Start a local three-node ring with sample data, and print commands to try
@@ -66,49 +68,79 @@ try: ## Start a local three-node ring with sample data, and print commands to tr
 demo: ## Scale a cluster 3 -> 5 -> 3 under load on a real Kubernetes, and count lost writes
 	KEEP='$(KEEP)' tests/demo/demo.sh
 
-.PHONY: try-check
-try-check: ## Run `make try` with the commands of the README and the quick start
-	tests/manual/try-check.sh
+.PHONY: down
+down: ## Remove the local Kubernetes with everything in it
+	tests/cluster/down.sh
 
-.PHONY: demo-check
-demo-check: ## Run the demo with the binaries of the tests
-	tests/demo/demo.sh
+.PHONY: check
+check: format $(if $(CRATE),,lint unit) ## Format, lint and test one crate, or else all: make check CRATE=annulus-redis
+ifdef CRATE
+	tests/lint/clippy.sh --package $(CRATE) --all-targets $(if $(filter annulus-tests,$(CRATE)),--test e2e)
+	$(if $(filter annulus-tests,$(CRATE)),$(BUILD) $(PROGRAMS))
+	$(MAKE) --no-print-directory unit PACKAGES='--package $(CRATE) --all-targets'
+endif
+
+# Most tests wait more than they compute, so run at least four at a time, even on fewer CPUs.
+unit check: export NEXTEST_TEST_THREADS ?= $(shell nproc | awk '{print ($$1 > 4 ? $$1 : 4)}')
+
+PACKAGES := --workspace
+
+.PHONY: unit
+unit: ## Fast unit, property and process tests, or a selection: ONLY="--test processes dev::"
+	$(if $(findstring processes,$(ONLY)),$(BUILD) $(PROGRAMS))
+	tests/runner/nextest.sh $(PACKAGES) $(ONLY)
 
 .PHONY: test
 test: SEEDS := 10
-test: ## Tests that need no root: format, clippy, unit, property and process tests, SEEDS=10 simulations
-	SEEDS=$(SEEDS) tests/runner/run.sh format lint sim unit
+test: ## Tests that need no root: format, Clippy, unit, property and process tests, and 10 simulations
+	SEEDS=$(SEEDS) tests/runner/run.sh format lint +sim unit
 	@echo 'Skipped: slow tests, tests that need root, and the comparison with Redis. Run them with make test-system.'
 
-STATIC_CHECKS := scripts rustdoc planted-check dependencies workflow-check charts-check
+STATIC_CHECKS := harnesses scripts rustdoc planted-check dependencies workflow-check charts-check
 
 .PHONY: test-system
-test-system: ## Tests that need root, and Go to build Kubernetes: scripts, large tests, real faults, linearizability, upgrade, the chart, Kubernetes
+test-system: ## Tests that need root and Go: large tests, real faults, linearizability, an upgrade, and Kubernetes
 	tests/runner/run.sh $(STATIC_CHECKS) unit-system faults-short linearizability-short upgrade e2e-short demo-check
-
-.PHONY: ci
-ci: ## The CI suite: try-check, test and test-system, with 50 simulations
-	.ci/run
 
 # The targets that CI omits, or runs only in a short form.
 NIGHTLY := docs sim unit-long planted faults faults-planted sick outage linearizability upgrade-oldest cluster-check e2e provider versions \
 	upgrade-chart arm64 macos-check dockerfile-check release-check compat documentation page bench-short
 
+# With these variables, a part would test less, or something else.
+SELECTORS := ONLY SEEDS SEED SCENARIO MINUTES FROM COMMIT WHERE PACKAGES SICK_FLAGS CHECKER_FLAGS NODE_PROGRAM ANNULUS_NODE ARCHITECTURES
+
 .PHONY: test-all
-test-all: ## All tests except `make soak` and `make advisories`; takes hours
-	tests/runner/run.sh try-check format lint $(STATIC_CHECKS) unit unit-system upgrade demo-check $(NIGHTLY)
+test-all: ## Everything except compat-long, soak and advisories. Takes hours, and resumes if you run it again on the same commit
+	$(foreach name,$(SELECTORS),$(if $(filter-out file undefined,$(origin $(name))),$(error test-all runs whole parts, so unset $(name))))
+	tests/runner/run.sh --resume try-check format lint $(STATIC_CHECKS) unit unit-system upgrade demo-check $(NIGHTLY)
 
-.PHONY: nightly-targets
-nightly-targets:
-	@echo $(NIGHTLY) soak advisories
+.PHONY: reference
+reference: ## Regenerate docs/reference from the binaries, and the record of the commands' properties
+	$(BUILD) -q $(PROGRAMS)
+	WRITE_REFERENCE=1 $(TEST) -q --test processes reference::
+	WRITE_REFERENCE=1 $(TEST) -q --lib execute::properties::
 
-.PHONY: check
-check: format $(if $(CRATE),,lint unit) ## Format, lint and test one crate, or else all: make check CRATE=annulus-redis
-ifdef CRATE
-	tests/lint/clippy.sh --package $(CRATE)
-	$(if $(filter annulus-tests,$(CRATE)),$(BUILD) $(PROGRAMS))
-	$(MAKE) --no-print-directory unit PACKAGES='--package $(CRATE)'
-endif
+.PHONY: crds
+crds: ## Generate the chart's CRDs, which crds/ links to, from the operator's types
+	$(BUILD) -q --bin annulus-operator
+	"$(CARGO_TARGET_DIR)/debug/annulus-operator" crd | awk 'BEGIN { kind = "keyvalueclusters" } /^---$$/ { kind = "keyvalueusers"; next } \
+		{ print > ("charts/annulus/files/" kind ".annulus.dev.yaml") }'
+
+BENCH_TOOLS := tests/setup/packages.sh redis-server=redis-server redis-cli=redis-tools etcd=etcd-server ss=iproute2
+
+.PHONY: bench
+bench: ## The tables of docs/performance.md and docs/sizing.md, with the release build, or other sections: ONLY=overload. Needs root
+	$(BENCH_TOOLS)
+	bench/run.sh $(ONLY)
+
+# Output directory of a release. Default: dist/VERSION.
+RELEASE ?=
+
+.PHONY: release
+release: ## Build images, chart, binaries, component lists and checksums for ARCHITECTURES="amd64 arm64"
+	images/release.sh $(RELEASE)
+
+##@ Static checks
 
 .PHONY: format
 format: ## Check formatting with rustfmt
@@ -118,10 +150,26 @@ format: ## Check formatting with rustfmt
 lint: ## Run Clippy
 	tests/lint/clippy.sh
 
+# These need root or Kubernetes, so their manifests keep them out of the build of `make test`.
+HARNESSES := --test e2e --bin annulus-faults --bin annulus-bench --bin annulus-demo
+
+.PHONY: harnesses
+harnesses: ## Lint the end-to-end tests, the fault injector, the benchmarks and the demo, and run their unit tests
+	tests/lint/clippy.sh --workspace $(HARNESSES)
+	tests/runner/nextest.sh --workspace $(HARNESSES)
+
 # Libraries only, because they are already compiled: `cargo doc` also covers binaries, but would check every dependency again.
 .PHONY: rustdoc
 rustdoc: ## Check the libraries for rustdoc warnings
 	RUSTDOC='$(CURDIR)/tests/lint/rustdoc.sh' $(TEST) --quiet --doc --no-fail-fast
+
+.PHONY: docs
+docs: ## Check the binaries for rustdoc warnings too
+	RUSTDOCFLAGS='-D warnings -A rustdoc::private-intra-doc-links' cargo doc --workspace --no-deps --locked -q
+
+.PHONY: scripts
+scripts: ## Run shellcheck, ruff, tsc, gofmt, go vet and the Go unit tests
+	tests/lint/scripts.sh
 
 .PHONY: planted-check
 planted-check: plant ## Check that the code compiles with the planted bugs
@@ -137,48 +185,6 @@ dependencies: ## Check the licenses and sources of all dependencies, and that no
 advisories: ## Check all dependencies for security advisories. Downloads the RustSec database
 	$(DENY) advisories
 
-.PHONY: scripts
-scripts: ## Run shellcheck, ruff, tsc, gofmt, go vet and the Go unit tests
-	tests/lint/scripts.sh
-
-.PHONY: docs
-docs: ## Check the binaries for rustdoc warnings too
-	RUSTDOCFLAGS='-D warnings -A rustdoc::private-intra-doc-links' cargo doc --workspace --no-deps --locked -q
-
-# Most tests wait more than they compute, so run at least four at a time, even on fewer CPUs.
-unit check: export NEXTEST_TEST_THREADS ?= $(shell nproc | awk '{print ($$1 > 4 ? $$1 : 4)}')
-
-PACKAGES := --workspace
-
-.PHONY: unit
-unit: ## Fast unit, property and process tests, or a selection: ONLY="--test processes dev::"
-	$(if $(findstring processes,$(ONLY)),$(BUILD) $(PROGRAMS))
-	tests/runner/nextest.sh $(PACKAGES) $(ONLY)
-
-.PHONY: unit-system unit-long
-unit-system: ## Tests that are slow, or need root or redis-server (which this installs). Takes ONLY too
-unit-long: ## The slowest tests of backups, standbys, migrations, caches and full disks. Takes ONLY too
-unit-system unit-long:
-	tests/setup/packages.sh redis-server=redis-server age=age strace=strace script=bsdutils
-	$(BUILD) -q $(PROGRAMS)
-	ulimit -Sn hard; names=$$(tests/runner/ignored.sh $@ | paste -sd '|'); \
-		tests/runner/nextest.sh --workspace --run-ignored only --filterset "test(/(^|::)($$names)$$/)" $(ONLY)
-
-.PHONY: documentation
-documentation: ## Run the commands in the documentation verbatim, on a real Kubernetes: ONLY="quick-start scale"
-	tests/manual/documentation.sh $(ONLY)
-
-.PHONY: page
-page: ## Test the ring page in a real browser: idle, while data moves, and with nodes down
-	$(BUILD) -q --bin annulus-node
-	tests/page/run.sh
-
-.PHONY: reference
-reference: ## Regenerate docs/reference from the binaries, and the record of the commands' properties
-	$(BUILD) -q $(PROGRAMS)
-	WRITE_REFERENCE=1 $(TEST) -q --test processes reference::
-	WRITE_REFERENCE=1 $(TEST) -q --lib execute::properties::
-
 .PHONY: charts-check
 charts-check: ## Lint the chart and test its alerts, with Helm 3 and 4
 	tests/cluster/tools.sh
@@ -191,6 +197,8 @@ charts-check: ## Lint the chart and test its alerts, with Helm 3 and 4
 .PHONY: workflow-check
 workflow-check: ## Lint the GitHub workflows
 	"$$(tests/setup/conda.sh actionlint 1.7.12)/actionlint"
+
+##@ Simulation and fuzzing
 
 # The number of seeds for `make sim`, or a single seed to run verbosely: make sim SEED=37
 SEEDS ?= 500
@@ -208,8 +216,11 @@ sim: ## Deterministic simulation of whole nodes: SEEDS=500, or replay one seed w
 sim-short: ## Simulate the first 50 seeds
 	$(MAKE) --no-print-directory sim SEEDS=50
 
+.PHONY: fuzz
+fuzz: ## Fuzz every decoder of input from clients, peers, disks and administrators: make fuzz MINUTES=60
+	export FUZZ_SECONDS=$$(($(MINUTES) * 20)); $(FUZZ)
+
 FAULT_TOOLS := tests/setup/packages.sh strace=strace xfs_io=xfsprogs mkfs.xfs=xfsprogs iptables=iptables ip=iproute2 faketime=faketime
-BENCH_TOOLS := tests/setup/packages.sh redis-server=redis-server redis-cli=redis-tools etcd=etcd-server ss=iproute2
 
 # The fuzz tests, which `make unit` runs for a second each. Selected by package or, for unit tests, by name.
 FUZZ := $(TEST) --test algorithms --test operator -- --nocapture --test-threads=16 fuzz:: && \
@@ -241,6 +252,17 @@ planted: plant ## Inject known bugs one at a time, and report which checker find
 	'$(CARGO_TARGET_DIR)/debug/annulus-sim' digests --seeds 16 >'$(PLANTED_DIR)/digests'
 	'$(PLANTED_DIR)/debug/annulus-sim' digests --seeds 16 | diff '$(PLANTED_DIR)/digests' -
 	'$(PLANTED_DIR)/debug/annulus-sim' planted
+
+##@ Real nodes on this machine
+
+.PHONY: unit-system unit-long
+unit-system: ## Tests that are slow, or need root or redis-server (which this installs). Takes ONLY
+unit-long: ## The slowest tests of backups, standbys, migrations, caches and full disks. Takes ONLY
+unit-system unit-long:
+	tests/setup/packages.sh redis-server=redis-server age=age strace=strace script=bsdutils
+	$(BUILD) -q $(PROGRAMS)
+	ulimit -Sn hard; names=$$(tests/runner/ignored.sh $@ | paste -sd '|'); \
+		tests/runner/nextest.sh --workspace --run-ignored only --filterset "test(/(^|::)($$names)$$/)" $(ONLY)
 
 .PHONY: faults
 faults: ## Inject disk and network faults into real nodes under load: make faults ONLY="kill pause"
@@ -293,28 +315,29 @@ linearizability: ## Check histories of five real nodes under faults with Porcupi
 linearizability-short: ## The shortest linearizability run: both controls, and each kind of fault
 	$(MAKE) --no-print-directory linearizability MINUTES=0
 
-# The version to upgrade from: the previous release, or another one from docs/upgrade.md.
-FROM ?= 0.9.0
-# The commit to record as a release, or to upgrade from instead.
-COMMIT ?=
+.PHONY: compat
+compat: ## Client libraries against a ring on loopback, or on a Kubernetes: make compat ONLY=python WHERE=kubernetes
+	$(BUILD) --bin annulus-node
+	ONLY='$(ONLY)' WHERE='$(WHERE)' tests/compat/run.sh
 
-.PHONY: upgrade
-upgrade: ## Upgrade a ring from a release to the current code and roll it back, under load: make upgrade FROM=0.2.0
-	$(FAULT_TOOLS)
-	$(BUILD) -q --bin annulus-node --bin annulus-faults
-	released=$$(tests/released/build.sh '$(or $(COMMIT),$(FROM))') && \
-		'$(CARGO_TARGET_DIR)/debug/annulus-faults' upgrade --released "$$released"
+.PHONY: compat-long
+compat-long: ## The test suites of BullMQ and Redisson, which take over an hour
+	$(MAKE) --no-print-directory compat ONLY='bullmq-tests bullmq-tagged-tests redisson-tests'
 
-.PHONY: upgrade-oldest
-upgrade-oldest: ## The same from the oldest version that supports rolling upgrades
-	$(MAKE) --no-print-directory upgrade FROM=0.2.0
+.PHONY: page
+page: ## Test the ring page in a real browser: idle, while data moves, and with nodes down
+	$(BUILD) -q --bin annulus-node
+	tests/page/run.sh
 
-.PHONY: keep-release
-keep-release: ## Record a new release's data and interfaces for compatibility tests: make keep-release COMMIT=ID
-	$(BUILD) -q $(PROGRAMS)
-	program=$$(tests/released/build.sh '$(COMMIT)') && names=$$(tests/runner/ignored.sh $@) && export WRITE_RELEASED=1 && \
-		RELEASE='$(COMMIT)' PROGRAM="$$program" $(TEST) -q --test processes -- $$names --ignored --nocapture && \
-		$(TEST) -q --test processes interface:: && $(TEST) -q --bins command_line_is_compatible
+##@ Kubernetes
+
+.PHONY: e2e
+e2e: ## End-to-end tests on a real Kubernetes: all, or those whose names contain ONLY
+	names=$$(tests/runner/ignored.sh e2e e2e-short); tests/e2e/run.sh $(or $(ONLY),$$names)
+
+.PHONY: e2e-short
+e2e-short: ## The most important end-to-end tests: the operator with an API server, scaling, the sidecar and a host crash
+	tests/e2e/run.sh $$(tests/runner/ignored.sh $@)
 
 .PHONY: life
 life: ## End-to-end test of a cluster's whole lifecycle
@@ -334,6 +357,46 @@ versions: ## The lifecycle and sidecar tests on the oldest supported Kubernetes 
 	ANNULUS_TARGET=local KUBERNETES=$(KUBERNETES_OLDEST) HELM=$(HELM_3) NODES=1 tests/e2e/run.sh admission:: life:: sidecar_from_the_manual
 	ANNULUS_TARGET=local KUBERNETES=$(KUBERNETES_NEWEST) NODES=1 tests/e2e/run.sh admission:: life:: sidecar::
 
+.PHONY: cluster-check
+cluster-check: ## Check that the local Kubernetes has the features that the tests need
+	tests/cluster/selftest.sh
+
+##@ Commands of the manual
+
+.PHONY: try-check
+try-check: ## Run `make try` with the commands of the README and the quick start
+	tests/manual/try-check.sh
+
+.PHONY: demo-check
+demo-check: ## Run the demo with the binaries of the tests
+	tests/demo/demo.sh
+
+.PHONY: documentation
+documentation: ## Run the commands in the documentation verbatim, on a real Kubernetes: ONLY="quick-start scale"
+	tests/manual/documentation.sh $(ONLY)
+
+.PHONY: dockerfile-check
+dockerfile-check: ## Build the Dockerfile, run a ring in a container, and run the lifecycle test with the images
+	tests/packaging/dockerfile.sh
+
+##@ Releases and platforms
+
+# The version to upgrade from: the previous release, or another one from docs/upgrade.md.
+FROM ?= 0.9.0
+# The commit to record as a release, or to upgrade from instead.
+COMMIT ?=
+
+.PHONY: upgrade
+upgrade: ## Upgrade a ring from a release to the current code and roll it back, under load: make upgrade FROM=0.2.0
+	$(FAULT_TOOLS)
+	$(BUILD) -q --bin annulus-node --bin annulus-faults
+	released=$$(tests/released/build.sh '$(or $(COMMIT),$(FROM))') && \
+		'$(CARGO_TARGET_DIR)/debug/annulus-faults' upgrade --released "$$released"
+
+.PHONY: upgrade-oldest
+upgrade-oldest: ## Upgrade from the oldest version that supports rolling upgrades
+	$(MAKE) --no-print-directory upgrade FROM=0.2.0
+
 .PHONY: upgrade-chart
 upgrade-chart: ## Upgrade the previous release with Helm under load, roll back, upgrade again, and raise the data level
 	RELEASED='$(or $(COMMIT),$(FROM))' NODES=1 tests/e2e/run.sh $$(tests/runner/ignored.sh $@)
@@ -346,50 +409,25 @@ arm64: ## Test an arm64 node under emulation: in a ring of x86-64 nodes, and on 
 macos-check: ## Check that the node and the kubectl plugin compile for macOS
 	tests/packaging/macos.sh
 
-.PHONY: dockerfile-check
-dockerfile-check: ## Build the Dockerfile, run a ring in a container, and run the lifecycle test with the images
-	tests/packaging/dockerfile.sh
+.PHONY: release-check
+release-check: ## Push a release to a registry, and install it on a Kubernetes that has nothing else from this checkout
+	tests/packaging/release.sh
 
-.PHONY: e2e
-e2e: ## End-to-end tests on a real Kubernetes: all, or those whose names contain ONLY
-	names=$$(tests/runner/ignored.sh e2e e2e-short); tests/e2e/run.sh $(or $(ONLY),$$names)
+.PHONY: push
+push: ## Build a release and push its images: make push REGISTRY=registry.example.com/team
+	$(if $(REGISTRY),,$(error set REGISTRY, as in make push REGISTRY=registry.example.com/team))
+	tests/setup/packages.sh skopeo=skopeo
+	images/release.sh $(RELEASE)
+	images/push.sh '$(REGISTRY)' $(RELEASE)
 
-.PHONY: e2e-short
-e2e-short: ## The most important of them: the operator with an API server, scaling, the sidecar and a host crash
-	tests/e2e/run.sh $$(tests/runner/ignored.sh $@)
+.PHONY: keep-release
+keep-release: ## Record a new release's data and interfaces for compatibility tests: make keep-release COMMIT=ID
+	$(BUILD) -q $(PROGRAMS)
+	program=$$(tests/released/build.sh '$(COMMIT)') && names=$$(tests/runner/ignored.sh $@) && export WRITE_RELEASED=1 && \
+		RELEASE='$(COMMIT)' PROGRAM="$$program" $(TEST) -q --test processes -- $$names --ignored --nocapture && \
+		$(TEST) -q --test processes interface:: && $(TEST) -q --bins command_line_is_compatible
 
-.PHONY: cluster-check
-cluster-check: ## Check that the local Kubernetes has the features that the tests need
-	tests/cluster/selftest.sh
-
-.PHONY: compat
-compat: ## Client libraries against a ring on loopback, or on a Kubernetes: make compat ONLY=python WHERE=kubernetes
-	$(BUILD) --bin annulus-node
-	ONLY='$(ONLY)' WHERE='$(WHERE)' tests/compat/run.sh
-
-.PHONY: fuzz
-fuzz: ## Fuzz every decoder of input from clients, peers, disks and administrators: make fuzz MINUTES=60
-	export FUZZ_SECONDS=$$(($(MINUTES) * 20)); $(FUZZ)
-
-.PHONY: crds
-crds: ## Generate the chart's CRDs, which crds/ links to, from the operator's types
-	$(BUILD) -q --bin annulus-operator
-	"$(CARGO_TARGET_DIR)/debug/annulus-operator" crd | awk 'BEGIN { kind = "keyvalueclusters" } /^---$$/ { kind = "keyvalueusers"; next } \
-		{ print > ("charts/annulus/files/" kind ".annulus.dev.yaml") }'
-
-.PHONY: bench
-bench: ## The tables of docs/performance.md and docs/sizing.md, with the release build, or other sections: ONLY=overload. Needs root
-	$(BENCH_TOOLS)
-	bench/run.sh $(ONLY)
-
-# The workload to profile, by its name in `annulus-bench compare`: make profile LOAD="get ×16"
-LOAD ?= put
-empty :=
-
-.PHONY: profile
-profile: ## CPU flame graph of three nodes under load
-	$(BUILD) --profile fast --bin annulus-node --bin annulus-bench
-	bench/profile.sh '$(CARGO_TARGET_DIR)/fast' 'docs/flamegraph-$(subst ×,,$(subst $(empty) $(empty),-,$(LOAD))).svg' '$(LOAD)'
+##@ Measurements
 
 .PHONY: bench-short
 bench-short: ## Smoke-test the benchmarks with the debug binaries; does not measure performance
@@ -416,28 +454,25 @@ bench-short: ## Smoke-test the benchmarks with the debug binaries; does not meas
 	'$(CARGO_TARGET_DIR)/debug/annulus-bench' large --keys 20000 --seconds 0.5 --rounds 1
 	'$(CARGO_TARGET_DIR)/debug/annulus-bench' large --keys 20000 --seconds 0.5 --scale
 
+# The workload to profile, by its name in `annulus-bench compare`: make profile LOAD="get ×16"
+LOAD ?= put
+empty :=
+
+.PHONY: profile
+profile: ## CPU flame graph of three nodes under load
+	$(BUILD) --profile fast --bin annulus-node --bin annulus-bench
+	bench/profile.sh '$(CARGO_TARGET_DIR)/fast' 'docs/flamegraph-$(subst ×,,$(subst $(empty) $(empty),-,$(LOAD))).svg' '$(LOAD)'
+
 .PHONY: repair-figure
 repair-figure: ## Measure the time and cost of repairing 10,000 of a million keys on three nodes
 	$(TEST) --profile fast --test nodes a_million_keys -- --ignored --nocapture
 
-# Output directory of a release. Default: dist/VERSION.
-RELEASE ?=
+##@ CI
 
-.PHONY: release
-release: ## Build images, chart, binaries, component lists and checksums for ARCHITECTURES="amd64 arm64"
-	images/release.sh $(RELEASE)
+.PHONY: ci
+ci: ## The CI suite: try-check, test and test-system, with 50 simulations
+	.ci/run
 
-.PHONY: push
-push: ## Build a release and push its images: make push REGISTRY=registry.example.com/team
-	$(if $(REGISTRY),,$(error set REGISTRY, as in make push REGISTRY=registry.example.com/team))
-	tests/setup/packages.sh skopeo=skopeo
-	images/release.sh $(RELEASE)
-	images/push.sh '$(REGISTRY)' $(RELEASE)
-
-.PHONY: release-check
-release-check: ## Push a release to a registry, and install it on a Kubernetes that has nothing else from this checkout
-	tests/packaging/release.sh
-
-.PHONY: down
-down: ## Remove the local Kubernetes with everything in it
-	tests/cluster/down.sh
+.PHONY: nightly-targets
+nightly-targets:
+	@echo $(NIGHTLY) compat-long soak advisories

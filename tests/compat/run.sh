@@ -135,7 +135,10 @@ if [ "$where" = loopback ]; then
   check redis-tests "$here/../setup/packages.sh redis-server=redis-server tclsh=tcl" \
     "env ANNULUS_NODE='$target/debug/annulus-node' python3 '$here/redis_tests.py'"
   declare -A suite_minutes=([bullmq]=45 [redisson]=90)
-  for suite in bullmq bullmq-tagged rq asynq redisson redis-py fakeredis redis-py-modules fakeredis-modules jsonpath redis-8; do
+  suites=(rq asynq redis-py fakeredis redis-py-modules fakeredis-modules jsonpath redis-8)
+  # These take too long to run unless they are named.
+  [[ -z $only ]] || suites+=(bullmq bullmq-tagged redisson)
+  for suite in "${suites[@]}"; do
     check "$suite-tests" "$here/../setup/packages.sh ip=iproute2 && python3 '$here/suites.py' install $suite" \
       "env ANNULUS_NODE='$target/debug/annulus-node' python3 '$here/suites.py' run $suite" "${suite_minutes[$suite]-}"
   done

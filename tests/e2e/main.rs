@@ -1,5 +1,5 @@
 //! End-to-end tests on a real Kubernetes cluster with the operator installed. `make e2e` starts the cluster, installs the operator,
-//! and runs the tests with `--ignored`. A plain `cargo test` skips the tests, because it has no cluster.
+//! and runs the tests with `--ignored`. A plain `cargo test` does not build them, because it has no cluster.
 //!
 //! `life` takes one Annulus cluster from creation to deletion, whereas `lifecycle` tests what deletion does to the volumes. In
 //! `adoption`, a recreated cluster reuses its old volumes. `following` tests standby clusters, and `losses` tests accidental

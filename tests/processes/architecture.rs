@@ -280,14 +280,17 @@ fn the_algorithms_read_no_clock_and_no_environment() -> anyhow::Result<()> {
 }
 
 /// With `test = false` in the manifest, Cargo skips the tests of a library or binary. That saves a build, but would hide any
-/// tests in it.
+/// tests in it, unless `make harnesses` runs them.
 #[test]
 fn targets_with_test_disabled_contain_no_tests() -> anyhow::Result<()> {
+    let makefile = std::fs::read_to_string("../Makefile")?;
+    let harnesses = makefile.lines().find(|line| line.starts_with("HARNESSES :=")).context("no harnesses")?;
     let mut targets_with_test_disabled = 0;
     for package in packages()? {
         for target in package["targets"].as_array().into_iter().flatten() {
             let is_lib_or_bin = ["lib", "bin"].iter().any(|kind| target["kind"][0] == *kind);
-            if !is_lib_or_bin || target["test"] == true {
+            if !is_lib_or_bin || target["test"] == true || harnesses.split(' ').any(|name| target["name"] == name)
+            {
                 continue;
             }
             targets_with_test_disabled += 1;

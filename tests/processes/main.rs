@@ -27,6 +27,7 @@ mod reference; // The pages in `docs/reference`, and links in the documentation.
 #[path = "../released/mod.rs"]
 mod released; // Compatibility with earlier releases.
 mod restart;
+mod resumption; // How `make test-all` resumes.
 mod selection; // The make targets of ignored tests.
 mod sidecar;
 mod skipped_keys; // Restores of keys that cannot be stored.

@@ -2,19 +2,27 @@
 # Runs parts of the test suite, each a make target, and continues after a failure. At the end, it prints the duration of each
 # part, slowest first, and the commands that rerun the failed tests.
 #
-#   run.sh PART...
+#   run.sh [--resume] PART...
+#
+# --resume skips the parts that have passed on this commit, and reports their earlier attempts. It records and skips nothing while
+# there are uncommitted changes.
+#
+# Parts that are written as +PART run in the background, one after the other, and at a lower priority. That suits the simulation, whose
+# clock is virtual.
 set -euo pipefail
 cd "${BASH_SOURCE[0]%/*}/../.."
+source tests/runner/attempts.sh
 logs=${XDG_CACHE_HOME:-$HOME/.cache}/annulus/logs
-mkdir -p "$logs"
-failed=()
-
-run_part() {
-  local started=$SECONDS code=0
-  make --no-print-directory "$1" 2>&1 | tee "$logs/$1.log" || code=1
-  printf '%6d s  make %s\n' $((SECONDS - started)) "$1" >"$logs/$1.duration"
-  return "$code"
-}
+commit=
+if [[ $1 == --resume ]]; then
+  shift
+  commit=$(clean_commit)
+  [[ -n $commit ]] || echo "This is not a clean checkout of a commit, so all parts run, and this run cannot be resumed."
+fi
+parts=("${@#+}")
+records=$logs/${commit:-latest}
+mkdir -p "$records"
+[[ -n $commit ]] || for part in "${parts[@]}"; do rm -f "$records/$part".*; done
 
 # The end-to-end tests need a Kubernetes cluster. If they use the local one, its components are built from source. That takes
 # minutes the first time, so start the build now, at a low priority.
@@ -22,31 +30,44 @@ if [[ " $*" == *" e2e"* ]] && [[ $(tests/cluster/target.sh) == *TARGET=local* ]]
   nice -n 10 tests/cluster/tools.sh >"$logs/kubernetes.log" 2>&1 &
 fi
 
-# The simulation uses a virtual clock, so it can run in the background at a lower priority. At the lowest, a busy machine would starve it.
-# This variable holds the simulation's make target and process ID.
-simulation=
-for part; do
-  if [[ $part == sim* ]]; then
-    printf '\n=== make %s, in the background\n' "$part"
-    (renice -n 5 "$BASHPID" >/dev/null && run_part "$part" >/dev/null) &
-    simulation="$part $!"
-    continue
-  fi
-  printf '\n=== make %s\n' "$part"
-  run_part "$part" || failed+=("$part")
-done
-if [[ -n $simulation ]]; then
-  read -r part pid <<<"$simulation"
-  wait "$pid" || failed+=("$part")
-  printf '\n=== make %s\n' "$part"
-  tail -n 20 "$logs/$part.log"
-fi
+# The process group of the background parts.
+background=
+trap '[[ -z $background ]] || kill -- "-$background" 2>/dev/null' EXIT
 
-printf '\n%6d s  in all\n' "$SECONDS"
-for part; do cat "$logs/$part.duration"; done | sort -rn
-((${#failed[@]})) || exit 0
-for part in "${failed[@]}"; do
-  printf '\nFAILED: make %s (the full output is in %s)\n' "$part" "$logs/$part.log"
-  tests/runner/failures.awk -v part="$part" "$logs/$part.log"
+# start_background PART...: starts those that are marked with +. At the lowest priority, a busy machine would starve them.
+start_background() {
+  set -m
+  (
+    renice -n 5 "$BASHPID"
+    for part; do [[ $part != +* ]] || has_passed "${part#+}" || attempt "${part#+}"; done
+  ) </dev/null >/dev/null &
+  set +m
+  background=$!
+}
+
+for part; do
+  if has_passed "${part#+}"; then
+    printf '\n=== make %s has passed on this commit\n' "${part#+}"
+  elif [[ $part == +* ]]; then
+    printf '\n=== make %s, in the background\n' "${part#+}"
+    [[ -n $background ]] || start_background "$@"
+  else
+    printf '\n=== make %s\n' "$part"
+    attempt "$part"
+  fi
 done
-exit 1
+[[ -z $background ]] || wait "$background"
+background=
+
+printf '\n%6d s  in this run\n' "$SECONDS"
+report "${parts[@]}"
+result=0
+for part in "${parts[@]}"; do
+  ! has_passed "$part" || continue
+  result=1
+  printf '\nFAILED: make %s (the full output is in %s)\n' "$part" "$(last_log_of "$part")"
+  [[ " $* " != *" +$part "* ]] || tail -n 20 "$(last_log_of "$part")"
+  tests/runner/failures.awk -v part="$part" "$(last_log_of "$part")"
+done
+[[ $result != 0 || -z $commit ]] || printf '\nAll parts have passed on %s.\n' "$commit"
+exit "$result"
