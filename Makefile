@@ -30,7 +30,7 @@ endif
 
 # The wrapper's path keeps the artifacts of different checkouts apart. The following targets compile without it. Cargo relies on
 # modification times, so they touch the sources if another checkout ran one of them last.
-try demo docs bench profile repair-figure release push release-check arm64 macos-check dockerfile-check: own-artifacts
+try demo test-all docs bench profile repair-figure release push release-check arm64 macos-check dockerfile-check: own-artifacts
 .PHONY: own-artifacts
 own-artifacts:
 	@mkdir -p '$(CARGO_TARGET_DIR)'

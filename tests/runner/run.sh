@@ -7,8 +7,8 @@
 # --resume skips the parts that have passed on this commit, and reports their earlier attempts. It records and skips nothing while
 # there are uncommitted changes.
 #
-# Parts that are written as +PART run in the background, one after the other, and at a lower priority. That suits the simulation, whose
-# clock is virtual.
+# Parts that are written as +PART run in the background, one after the other, and at a lower priority. That suits parts whose results do
+# not depend on time, such as builds and the simulation.
 set -euo pipefail
 cd "${BASH_SOURCE[0]%/*}/../.."
 source tests/runner/attempts.sh
@@ -34,14 +34,11 @@ fi
 background=
 trap '[[ -z $background ]] || kill -- "-$background" 2>/dev/null' EXIT
 
-# start_background PART...: starts those that are marked with +. At the lowest priority, a busy machine would starve them.
+# start_background PART...: starts those that are marked with +.
 start_background() {
-  set -m
-  (
-    renice -n 5 "$BASHPID"
-    for part; do [[ $part != +* ]] || has_passed "${part#+}" || attempt "${part#+}"; done
-  ) </dev/null >/dev/null &
-  set +m
+  local part marked=()
+  for part; do [[ $part != +* ]] || marked+=("${part#+}"); done
+  setsid tests/runner/background.sh "$records" "$commit" "${marked[@]}" </dev/null >/dev/null &
   background=$!
 }
 
@@ -56,8 +53,12 @@ for part; do
     attempt "$part"
   fi
 done
-[[ -z $background ]] || wait "$background"
-background=
+if [[ -n $background ]]; then
+  # At their low priority, a busy machine would starve them.
+  echo 0 2>/dev/null >"/proc/$background/autogroup" || true
+  wait "$background"
+  background=
+fi
 
 printf '\n%6d s  in this run\n' "$SECONDS"
 report "${parts[@]}"
