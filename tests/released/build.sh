@@ -20,9 +20,9 @@ if [[ ! -x $binary ]]; then
   # CARGO_TARGET_DIR receives only the binary.
   # Cargo hashes the path of RUSTC_WORKSPACE_WRAPPER into the names of workspace artifacts, so the release's crates do not
   # overwrite this checkout's. The wrapper also replaces Clippy, because old code may fail new lints.
-  # Releases up to 0.7.0 request debug information, with which they could share no dependency.
+  # With the profile settings of their own time, releases could share no dependency.
   CARGO_BUILD_BUILD_DIR=$target CARGO_TARGET_DIR=$target/released RUSTC_WORKSPACE_WRAPPER=$PWD/tests/released/rustc.sh \
-    CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_DEBUG=false \
+    CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_DEBUG=false CARGO_PROFILE_DEV_CODEGEN_UNITS=${CARGO_PROFILE_DEV_CODEGEN_UNITS:-16} \
     cargo build --workspace --locked --bin "$program" --manifest-path "$source/Cargo.toml" >&2
   install -D "$target/released/debug/$program" "$binary"
 fi
