@@ -4,7 +4,7 @@
 #
 #   documentation.sh [PAGE...]    pages in docs/, without .md (default: see `pages`)
 #
-# try-check.sh and dockerfile.sh cover the parts of quick-start that need no Kubernetes.
+# KEEP=1 leaves the cluster up. try-check.sh and dockerfile.sh cover the parts of quick-start that need no Kubernetes.
 set -euo pipefail
 cd "${BASH_SOURCE[0]%/*}/../.."
 export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-${XDG_CACHE_HOME:-$HOME/.cache}/annulus/target}
@@ -68,7 +68,7 @@ archive_to_volume() {
 }
 
 # Succeeds if the list of backups contains a text.
-lists() { kubectl annulus backups demo >"$scratch/backups" && grep -qF -- "$1" "$scratch/backups"; }
+lists() { kubectl annulus backups demo >"$scratch/listing" && grep -qF -- "$1" "$scratch/listing"; }
 
 # Makes the mistake that docs/backup.md undoes, and runs that page.
 backup_page() {
@@ -77,7 +77,7 @@ backup_page() {
   await lists 'restorable from'
   database_8 flushdb | diff - <(echo OK)
   await lists 'undone by --until'
-  UNTIL=$(sed -n 's/.*undone by --until \([^ ]*\) --database 8.*/\1/p' "$scratch/backups") run_page backup
+  UNTIL=$(sed -n 's/.*undone by --until \([^ ]*\) --database 8.*/\1/p' "$scratch/listing") run_page backup
   database_8 get cart | diff - <(echo apple)
   redis-cli -p 7101 get greeting | diff - <(echo hello)
   # The local rings.
@@ -163,6 +163,11 @@ pages=("$@")
 (($#)) || pages=(quick-start connect scale monitor troubleshooting upgrade backup disaster-recovery replace-a-host security teams remove)
 tests/setup/packages.sh redis-cli=redis-tools jq=jq
 tests/cluster/build.sh build --bin annulus-node --bin annulus-operator --bin kubectl-annulus
+# The pages expect a new cluster.
+if [[ $(tests/cluster/target.sh) == *TARGET=local* ]]; then
+  tests/cluster/down.sh
+  [[ -n ${KEEP-} ]] || trap tests/cluster/down.sh EXIT
+fi
 kubernetes_pages=()
 for name in "${pages[@]}"; do
   case $name in
