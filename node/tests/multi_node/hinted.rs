@@ -131,3 +131,14 @@ async fn hint_from_before_a_restart_does_not_wait_for_a_failed_replica_that_ever
     [target, other, holder].into_iter().for_each(|node| ring.start_node(node));
     assert_eq!(copies_and_hints(&ring).await, [1, 0]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn hint_for_a_former_replica_reaches_the_current_replicas() {
+    let mut ring = VirtualRing::with_size(5, 16);
+    let outsiders: Vec<_> = (0..5).filter(|node| !ring.replicas("key").contains(node)).collect();
+    let object = with_value(&Object::default(), 1, ring.now_ms(), b"value");
+    ring.preload_hint("key", outsiders[0], outsiders[1], &object);
+    ring.start().await;
+    assert_eq!(copies_and_hints(&ring).await, [3, 0]);
+    assert_eq!(ring.replicas("key").map(|node| ring.engines[node].len(Keyspace::Data)), [1; 3]);
+}

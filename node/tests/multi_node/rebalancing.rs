@@ -1,12 +1,12 @@
 //! Whole rebalances at a low rate limit, so that a small partition takes as long to copy as a large one would. Time is virtual.
 
 use super::cluster::{incarnation, with_value};
-use super::virtual_time::{START_MS, VirtualRing};
+use super::virtual_time::{START_MS, VirtualRing, query};
 use annulus_proto::v1::{InstallRingRequest, NodeStatus, SignedRing, StatusRequest};
 use annulus_replication::storage::Keyspace;
 use dynamo::moves::{self, DesiredMember, DesiredRing, Step};
 use dynamo::object::Object;
-use dynamo::ring::{Member, MemberState, Ring, RingView, to_json};
+use dynamo::ring::{Member, MemberState, Quorums, Ring, RingView, to_json};
 use redis::AsyncCommands;
 use std::time::Duration;
 use tokio::time::sleep;
@@ -168,4 +168,23 @@ async fn leaving_node_does_not_wait_for_a_replica_whose_disk_hangs() {
     assert_eq!(status(&ring, 3).await.leftover_partitions, 0);
     ring.engines[2].set_commit_delay(Duration::ZERO);
     ring.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn read_quorum_overlaps_the_writes_of_a_list_that_is_longer_than_the_new_n() {
+    let mut ring = VirtualRing::with_quorums(5, 16, Quorums { n: 5, r: 3, w: 3, sloppy: false });
+    let quorums = Quorums { n: 3, r: 2, w: 2, sloppy: false };
+    ring.view = RingView::new(Ring { quorums, ..ring.view.ring().clone() }).unwrap();
+    let object = with_value(&Object::default(), 1, START_MS, b"value");
+    // Each key lacks two of its five copies.
+    let gaps = Vec::from_iter((0..25).map(|pair| [pair / 5, pair % 5]).filter(|[reader, other]| reader != other));
+    let key = |[reader, other]: [usize; 2]| format!("{reader}-{other}");
+    for &gap in &gaps {
+        (0..5).filter(|node| !gap.contains(node)).for_each(|node| ring.preload_on(node, &key(gap), &object));
+    }
+    ring.start().await;
+    for gap in gaps {
+        let value: Option<String> = query(&mut ring.client(gap[0]).await, &format!("GET {}", key(gap))).await;
+        assert_eq!(value.as_deref(), Some("value"), "{gap:?}");
+    }
 }

@@ -7,7 +7,7 @@ use crate::check;
 use crate::links::Effect;
 use crate::resp::{Connections, Reply};
 use crate::scenario::{NODES_MAX, pick, rng_stream};
-use crate::scripted::{Harness, NETWORK_PARTITION, SLOW_LINKS};
+use crate::scripted::{Harness, NETWORK_PARTITION, SETTLE_TIME, SLOW_LINKS};
 use crate::shared::{Phase, Shared};
 use crate::trace;
 use anyhow::ensure;
@@ -158,6 +158,7 @@ impl Harness {
         self.remove_fault(NETWORK_PARTITION);
         isolate(absent);
         self.wait_until("the stale copy is shrunk", || is_shrunk(&copies(shared, &key)[0])).await?;
+        sleep(SETTLE_TIME).await;
 
         // A write without an expiry loses a race.
         let (key, list) = new_key(&client);

@@ -132,7 +132,9 @@ pub fn find_planted_bugs(seeds_max: usize, name_filter: &str, jobs: usize) -> an
 /// Returns the checker that detects a bug with this seed, if any does. Fails if the seed has a violation even without the bug.
 fn detecting_checker(seed: u64, bug: &Bug) -> anyhow::Result<Option<String>> {
     let findings = run_one(seed, bug.scripted, Some(bug))?.findings;
-    let Some((checker, _)) = findings.into_iter().next() else { return Ok(None) };
+    // A bug may keep a scripted scenario from reaching its situation. That says nothing about the checkers.
+    let mut checkers = findings.into_iter().map(|(checker, _)| checker);
+    let Some(checker) = checkers.find(|checker| checker != "run-terminates") else { return Ok(None) };
     anyhow::ensure!(
         run_one(seed, bug.scripted, NO_BUG)?.findings.is_empty(),
         "the seed also fails without the bug"

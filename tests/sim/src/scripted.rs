@@ -47,7 +47,7 @@ const MANY_KEYS: usize = 400;
 /// Maximum wait for a condition.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time for the nodes to finish all work that their current ring requires.
-const SETTLE_TIME: Duration = Duration::from_secs(3);
+pub(crate) const SETTLE_TIME: Duration = Duration::from_secs(3);
 /// For requests that carry no causal context from an earlier read.
 const NO_CONTEXT: Option<Context> = None;
 

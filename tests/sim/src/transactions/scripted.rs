@@ -217,7 +217,8 @@ impl Harness {
         let fixture @ Fixture { home, remote, .. } = Fixture::with_mutually_dependent_intents(self).await?;
         join!(fixture.crash(home[1]), fixture.crash(home[2]));
         sleep(SETTLE_TIME).await;
-        fixture.slow_down(&[home[0], remote[0]], &[home[0], remote[0]], ms(300));
+        fixture.slow_down(&home, &remote, ms(300));
+        fixture.slow_down(&remote, &home, ms(300));
         fixture.start(home[2]);
         fixture.start(remote[2]);
         let write = async |node, list| fixture.commit_within(ms(4000), node, &[append(list)]).await;
