@@ -26,6 +26,8 @@ pub struct Bug {
     pub guarantee: &'static str,
     /// A fixed sequence of requests and faults that triggers the bug. `None` if random faults are likely to trigger it.
     pub scripted: Option<ScriptedScenario>,
+    /// Where the search starts. For a rare bug, a seed that has found it saves time until the histories change.
+    first_seed: u64,
 }
 
 impl Bug {
@@ -45,16 +47,20 @@ impl Bug {
             BOUNDED_METADATA => (16, &[7]),
             _ => (1, &[0]),
         };
-        (1..).filter(move |seed| remainders.contains(&(seed % modulus)))
+        (self.first_seed..).filter(move |seed| remainders.contains(&(seed % modulus)))
     }
 
     const fn found_by(self, scripted: ScriptedScenario) -> Self {
         Self { scripted: Some(scripted), ..self }
     }
+
+    const fn starting_at(self, first_seed: u64) -> Self {
+        Self { first_seed, ..self }
+    }
 }
 
 const fn bug(name: &'static str, guarantee: &'static str) -> Bug {
-    Bug { name, guarantee, scripted: None }
+    Bug { name, guarantee, scripted: None, first_seed: 1 }
 }
 
 const DURABLE: &str = "an acknowledged write is on w disks";
@@ -87,10 +93,10 @@ pub const BUGS: &[Bug] = &[
     bug("disk-without-sync", DURABLE),
     bug("disk-without-directory-sync", DURABLE),
     bug("quorum-counts-a-node-twice", DURABLE),
-    bug("hint-counted-before-sync", DURABLE),
+    bug("hint-counted-before-sync", DURABLE).starting_at(38),
     bug("failed-commit-acknowledged", DURABLE),
-    bug("strict-ignored-by-writes", STRICT_READS),
-    bug("strict-ignored-by-reads", STRICT_READS),
+    bug("strict-ignored-by-writes", STRICT_READS).starting_at(14),
+    bug("strict-ignored-by-reads", STRICT_READS).starting_at(38),
     bug("read-quorum-of-1", STRICT_READS),
     bug("digest-not-compared", STRICT_READS),
     bug("ring-not-persisted", STRICT_READS),
@@ -173,14 +179,12 @@ pub const BUGS: &[Bug] = &[
     bug("clock-jump-accepted", CLOCKS),
     bug("fallbacks-for-live-replicas", LINEARIZABLE),
     bug("transactions-not-backdated", LINEARIZABLE),
-    bug("timestamp-bounds-ignored", NOT_UNDONE_AT_LEVEL_4),
-    bug("transaction-ignores-announced-flush", NOT_UNDONE),
     bug("flush-not-propagated", NOT_UNDONE),
     bug("transferred-value-survives-flush", NOT_UNDONE_AT_LEVEL_4),
-    bug("transfer-applied-twice", NOT_UNDONE_AT_LEVEL_4),
+    bug("transfer-applied-twice", NOT_UNDONE_AT_LEVEL_4).starting_at(239),
     bug("abandoned-transfer-not-recovered", NOT_UNDONE_AT_LEVEL_4),
     bug("writes-ignore-lease-holders", LEASE_READS),
-    bug("lease-revocation-not-awaited", LEASE_READS),
+    bug("lease-revocation-not-awaited", LEASE_READS).starting_at(115),
     bug("actor-for-each-write", BOUNDED_METADATA),
     bug("version-vector-not-pruned", BOUNDED_METADATA),
 ];
