@@ -102,9 +102,10 @@ STATIC_CHECKS := harnesses scripts rustdoc planted-check dependencies workflow-c
 test-system: ## Tests that need root and Go: large tests, real faults, linearizability, an upgrade, and Kubernetes
 	tests/runner/run.sh $(STATIC_CHECKS) unit-system faults-short linearizability-short upgrade e2e-short demo-check
 
-# The targets that CI omits, or runs only in a short form.
-NIGHTLY := docs sim unit-long planted faults faults-planted sick outage linearizability upgrade-oldest cluster-check e2e provider versions \
-	upgrade-chart arm64 macos-check dockerfile-check release-check compat documentation page bench-short
+# The targets that CI omits, or runs only in a short form. `make test-all` runs the first kind while the second kind waits.
+CPU_BOUND := planted sim docs macos-check
+TIME_SENSITIVE := unit-long faults faults-planted sick outage linearizability upgrade-oldest cluster-check e2e provider versions \
+	upgrade-chart arm64 dockerfile-check release-check compat documentation page bench-short
 
 # With these variables, a part would test less, or something else.
 SELECTORS := ONLY SEEDS SEED SCENARIO MINUTES FROM COMMIT WHERE PACKAGES SICK_FLAGS CHECKER_FLAGS NODE_PROGRAM ANNULUS_NODE ARCHITECTURES
@@ -112,7 +113,9 @@ SELECTORS := ONLY SEEDS SEED SCENARIO MINUTES FROM COMMIT WHERE PACKAGES SICK_FL
 .PHONY: test-all
 test-all: ## Everything except compat-long, soak and advisories. Takes hours, and resumes if you run it again on the same commit
 	$(foreach name,$(SELECTORS),$(if $(filter-out file undefined,$(origin $(name))),$(error test-all runs whole parts, so unset $(name))))
-	tests/runner/run.sh --resume try-check format lint $(STATIC_CHECKS) unit unit-system upgrade demo-check $(NIGHTLY)
+	tests/cluster/down.sh
+	tests/runner/run.sh --resume try-check format lint $(filter-out rustdoc planted-check,$(STATIC_CHECKS)) $(addprefix +,$(CPU_BOUND)) \
+		unit unit-system upgrade demo-check $(TIME_SENSITIVE)
 
 .PHONY: reference
 reference: ## Regenerate docs/reference from the binaries, and the record of the commands' properties
@@ -289,10 +292,10 @@ faults-planted: plant ## Check that power loss, hangs and rollbacks expose the d
 		--node '$(CARGO_TARGET_DIR)/planted/debug/annulus-node'
 
 # Flags for `make sick`: see tests/faults/README.md.
-SICK_FLAGS ?=
+SICK_FLAGS ?= --jobs 3
 
 .PHONY: sick
-sick: ## Measure the harm of nodes with a faulty network, disk, CPU or clock: ONLY="sync-hangs stutter/5" SICK_FLAGS="--jobs 3"
+sick: ## Measure the harm of nodes with a faulty network, disk, CPU or clock: ONLY="sync-hangs stutter/5"
 	$(FAULT_TOOLS) cc=gcc
 	$(BUILD) -q --bin annulus-node --bin annulus-faults
 	'$(CARGO_TARGET_DIR)/debug/annulus-faults' sick $(SICK_FLAGS) $(ONLY)
@@ -475,4 +478,4 @@ ci: ## The CI suite: try-check, test and test-system, with 50 simulations
 
 .PHONY: nightly-targets
 nightly-targets:
-	@echo $(NIGHTLY) compat-long soak advisories
+	@echo $(CPU_BOUND) $(TIME_SENSITIVE) compat-long soak advisories
