@@ -6,10 +6,8 @@
 set -euo pipefail
 cd "${BASH_SOURCE[0]%/*}/../.."
 export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-${XDG_CACHE_HOME:-$HOME/.cache}/annulus/target}
-# Sets ANNULUS_TARGET to the kind of Kubernetes cluster that will be used.
-eval "$(tests/cluster/target.sh)"
 tools_pid=
-if [[ $ANNULUS_TARGET == local ]]; then
+if tests/cluster/target.sh --is-local; then
   tests/cluster/tools.sh &
   tools_pid=$!
 fi

@@ -6,6 +6,7 @@
 #
 #   target.sh                   only selects the cluster
 #   target.sh --up [--nodes K]  also starts it, unless it is an existing context
+#   target.sh --is-local        prints nothing, and succeeds if it is the cluster of up.sh
 #
 # ANNULUS_TARGET (context, kind or local) selects the cluster. If it is not set, the first matching rule applies:
 #   CONTEXT=NAME                   that context's cluster                    ANNULUS_TARGET=context
@@ -27,12 +28,13 @@ main() {
   local up=false nodes=1 target
   while (($#)); do
     case $1 in
+      --is-local) [[ $(select_target) == local ]]; exit ;;
       --up) up=true && shift ;;
       --nodes)
         (($# > 1)) || die "--nodes needs a number"
         nodes=$2 && shift 2
         ;;
-      *) die "unknown argument $1. Usage: target.sh [--up [--nodes K]]" ;;
+      *) die "unknown argument $1. Usage: target.sh [--is-local | --up [--nodes K]]" ;;
     esac
   done
   target=$(select_target)

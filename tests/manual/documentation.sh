@@ -87,7 +87,7 @@ backup_page() {
 quick_start_on_kubernetes() {
   # The README must show the manifest that its commands apply.
   awk '/^```/ { inside = /yaml/; next } inside && !/^#/' README.md | diff - <(grep -v '^#' examples/cluster.yaml)
-  if [[ $(tests/cluster/target.sh) == *TARGET=local* ]]; then
+  if tests/cluster/target.sh --is-local; then
     run_page quick-start '/^### Without Docker/,$'
     make down
   else
@@ -164,7 +164,7 @@ pages=("$@")
 tests/setup/packages.sh redis-cli=redis-tools jq=jq
 tests/cluster/build.sh build --bin annulus-node --bin annulus-operator --bin kubectl-annulus
 # The pages expect a new cluster.
-if [[ $(tests/cluster/target.sh) == *TARGET=local* ]]; then
+if tests/cluster/target.sh --is-local; then
   tests/cluster/down.sh
   [[ -n ${KEEP-} ]] || trap tests/cluster/down.sh EXIT
 fi

@@ -16,13 +16,14 @@ if [[ ! -x $binary ]]; then
   trap 'rm -rf "$source"' EXIT
   # --touch sets the files' modification times to now. Otherwise Cargo would treat the artifacts of another release as up to date.
   git archive "$release" | tar -x --touch -C "$source"
+  # With the profile settings of their own time, releases could share no dependency.
+  units=${CARGO_PROFILE_DEV_CODEGEN_UNITS:-$(sed -n '/^\[profile.dev\]/,/^\[/s/^codegen-units = //p' Cargo.toml)}
   # CARGO_BUILD_BUILD_DIR shares this checkout's intermediate artifacts, so that unchanged dependencies are not compiled again.
   # CARGO_TARGET_DIR receives only the binary.
   # Cargo hashes the path of RUSTC_WORKSPACE_WRAPPER into the names of workspace artifacts, so the release's crates do not
   # overwrite this checkout's. The wrapper also replaces Clippy, because old code may fail new lints.
-  # With the profile settings of their own time, releases could share no dependency.
   CARGO_BUILD_BUILD_DIR=$target CARGO_TARGET_DIR=$target/released RUSTC_WORKSPACE_WRAPPER=$PWD/tests/released/rustc.sh \
-    CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_DEBUG=false CARGO_PROFILE_DEV_CODEGEN_UNITS=${CARGO_PROFILE_DEV_CODEGEN_UNITS:-16} \
+    CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_DEBUG=false CARGO_PROFILE_DEV_CODEGEN_UNITS=$units \
     cargo build --workspace --locked --bin "$program" --manifest-path "$source/Cargo.toml" >&2
   install -D "$target/released/debug/$program" "$binary"
 fi

@@ -26,7 +26,7 @@ mkdir -p "$records"
 
 # The end-to-end tests need a Kubernetes cluster. If they use the local one, its components are built from source. That takes
 # minutes the first time, so start the build now, at a low priority.
-if [[ " $*" == *" e2e"* ]] && [[ $(tests/cluster/target.sh) == *TARGET=local* ]]; then
+if [[ " $*" == *" e2e"* ]] && tests/cluster/target.sh --is-local; then
   nice -n 10 tests/cluster/tools.sh >"$logs/kubernetes.log" 2>&1 &
 fi
 
