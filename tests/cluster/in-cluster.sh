@@ -14,7 +14,7 @@ source "$(cd "${BASH_SOURCE[0]%/*}" && pwd)/parts/settings.sh"
 (($#)) || die "needs a command. Usage: in-cluster.sh COMMAND [ARGUMENT...]"
 need_root
 [[ -e $netns && -e $run/admin.conf ]] || die "cluster $cluster is not up; start it with $checkout/tests/cluster/up.sh"
-export KUBECONFIG=$run/admin.conf PATH=$bin:$PATH
+export KUBECONFIG=$run/admin.conf PATH=$bin:$PATH GOGC=$go_heap_growth_percent
 [[ -z ${HELM-} ]] || PATH=$("$checkout/tests/setup/conda.sh" kubernetes-helm "$HELM"):$PATH
 export ANNULUS_CLUSTER_NAME=$cluster ANNULUS_RUN_DIR=$run
 # The PID of a process in the caller's Linux namespaces. The command can return to them with nsenter, for example to run node.sh.

@@ -95,6 +95,7 @@ spawn() {
     done
     cd /
     echo "$BASHPID" >"$procs"
+    export GOGC=$go_heap_growth_percent
     # Raise the CPU priority of the new session (nice -8). Linux may divide CPU time among sessions (autogroup), and a concurrent
     # build has many sessions. At the default priority, the API server can take more than three minutes to become ready.
     # shellcheck disable=SC2016 # expanded in the new session

@@ -40,6 +40,8 @@ nodes_max=9
 pods_shares=2048
 # The control plane normally has its own hosts. Here it shares the CPUs with the pods, at a lower priority.
 control_plane_shares=256
+# GOGC for the cluster's programs and kubectl. Go's default of 100 saves memory, but CPU time is scarcer here.
+go_heap_growth_percent=400
 
 [[ $cluster =~ ^[a-z]([a-z0-9-]{0,20}[a-z0-9])?$ ]] || {
   echo "ANNULUS_CLUSTER_NAME=$cluster: use up to 22 lower-case letters, digits and dashes" >&2
