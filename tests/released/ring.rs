@@ -174,7 +174,7 @@ impl Client {
 
     /// Executes commands as a pipeline.
     pub fn send(&mut self, commands: &[Cmd]) -> anyhow::Result<Vec<Value>> {
-        let packed: Vec<u8> = commands.iter().flat_map(Cmd::get_packed_command).collect();
+        let packed = commands.iter().map(Cmd::get_packed_command).collect::<Vec<_>>().concat();
         self.stream.get_mut().write_all(&packed)?;
         commands.iter().map(|_| self.reply()).collect()
     }

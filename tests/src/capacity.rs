@@ -197,8 +197,8 @@ impl Filler {
     }
 
     fn pipeline(&mut self, commands: &[Cmd]) -> anyhow::Result<Vec<Value>> {
-        self.connection
-            .send_packed_command(&commands.iter().flat_map(Cmd::get_packed_command).collect::<Vec<_>>())?;
+        let packed: Vec<_> = commands.iter().map(Cmd::get_packed_command).collect();
+        self.connection.send_packed_command(&packed.concat())?;
         commands.iter().map(|_| Ok(self.connection.recv_response()?)).collect()
     }
 }
