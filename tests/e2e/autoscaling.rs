@@ -13,6 +13,8 @@ const EXAMPLE: &str = include_str!("../../examples/autoscaled.yaml");
 const DATA: Shape = Shape { writers: 24, keys: 48_000, ..SHAPE };
 /// The writers mostly wait, so the load does not depend on the number of nodes.
 const REQUEST_INTERVAL: Duration = Duration::from_millis(100);
+/// The resolution of metrics-server.
+const METRICS_INTERVAL: Duration = Duration::from_secs(15);
 /// Longer than all windows of the autoscaler.
 const STABLE_AFTER: Duration = Duration::from_secs(150);
 
@@ -24,8 +26,7 @@ async fn autoscaler_follows_a_step_in_the_load_without_oscillating() -> anyhow::
     let ledgers = workload::load(&addresses, DATA).await?;
     let workload = Workload::start(&addresses, DATA, ledgers, REQUEST_INTERVAL).await?;
     // The cost of the load depends on the machine. With a request of 100m, millicores equal percent.
-    sleep(Duration::from_secs(60)).await;
-    let target_percent = mean_millicores(&kvc).await? * 4 / 5;
+    let target_percent = steady_millicores(&kvc).await? * 4 / 5;
     kvc.apply(&autoscaler(target_percent)?).await?;
 
     let sizes = sizes_until_stable(&kvc).await?;
@@ -54,6 +55,18 @@ fn autoscaler(target_percent: u32) -> anyhow::Result<String> {
     }
     println!("the target is {target_percent}m");
     Ok(manifest)
+}
+
+/// Returns the median of several readings. A single one can be a quarter higher, and the load would then stay below the target.
+async fn steady_millicores(kvc: &Kvc) -> anyhow::Result<u32> {
+    let mut readings = [0; 5];
+    sleep(METRICS_INTERVAL).await;
+    for reading in &mut readings {
+        sleep(METRICS_INTERVAL).await;
+        *reading = mean_millicores(kvc).await?;
+    }
+    readings.sort_unstable();
+    Ok(readings[readings.len() / 2])
 }
 
 async fn mean_millicores(kvc: &Kvc) -> anyhow::Result<u32> {
