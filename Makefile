@@ -102,20 +102,28 @@ STATIC_CHECKS := harnesses scripts rustdoc planted-check dependencies workflow-c
 test-system: ## Tests that need root and Go: large tests, real faults, linearizability, an upgrade, and Kubernetes
 	tests/runner/run.sh $(STATIC_CHECKS) unit-system faults-short linearizability-short upgrade e2e-short demo-check
 
-# The targets that CI omits, or runs only in a short form. `make test-all` runs the first kind while the second kind waits.
+# The targets that CI omits, or runs only in a short form. Two CPUs can sustain one of the kind SATURATING, or two of the kind WAITING,
+# whose timeouts are long. `make test-all` gives the remaining CPU time to the kind CPU_BOUND.
 CPU_BOUND := planted sim docs macos-check
-TIME_SENSITIVE := unit-long faults faults-planted sick outage linearizability upgrade-oldest cluster-check e2e provider versions \
-	upgrade-chart arm64 dockerfile-check release-check compat documentation page bench-short
+SATURATING := unit-long faults faults-planted sick outage linearizability upgrade-oldest arm64
+WAITING := provider versions upgrade-chart dockerfile-check release-check cluster-check documentation compat page bench-short
+# These take as long as the other waiting ones together.
+E2E_QUARTERS := e2e-1 e2e-2 e2e-3 e2e-4
 
 # With these variables, a part would test less, or something else.
-SELECTORS := ONLY SEEDS SEED SCENARIO MINUTES FROM COMMIT WHERE PACKAGES SICK_FLAGS CHECKER_FLAGS NODE_PROGRAM ANNULUS_NODE ARCHITECTURES
+SELECTORS := ONLY SEEDS SEED SCENARIO MINUTES FROM COMMIT WHERE PACKAGES SICK_FLAGS CHECKER_FLAGS NODE_PROGRAM ANNULUS_NODE ARCHITECTURES \
+	CONTEXT KEEP ANNULUS_RUN_DIR
+
+# It has two local Kubernetes clusters of its own, which a killed run may have left.
+REMOVE_CLUSTERS := for name in test-all test-all-concurrent; do ANNULUS_CLUSTER_NAME=$$name tests/cluster/down.sh; done
 
 .PHONY: test-all
 test-all: ## Everything except compat-long, soak and advisories. Takes hours, and resumes if you run it again on the same commit
 	$(foreach name,$(SELECTORS),$(if $(filter-out file undefined,$(origin $(name))),$(error test-all runs whole parts, so unset $(name))))
-	tests/cluster/down.sh
-	tests/runner/run.sh --resume try-check format lint $(filter-out rustdoc planted-check,$(STATIC_CHECKS)) $(addprefix +,$(CPU_BOUND)) \
-		unit unit-system upgrade demo-check $(TIME_SENSITIVE)
+	$(REMOVE_CLUSTERS)
+	trap '$(REMOVE_CLUSTERS)' EXIT; ANNULUS_CLUSTER_NAME=test-all tests/runner/run.sh --resume try-check format lint \
+		$(filter-out rustdoc planted-check,$(STATIC_CHECKS)) $(addprefix +,$(CPU_BOUND)) unit unit-system upgrade $(SATURATING) \
+		$(addprefix @,$(E2E_QUARTERS)) demo-check $(WAITING)
 
 .PHONY: reference
 reference: ## Regenerate docs/reference from the binaries, and the record of the commands' properties
@@ -338,6 +346,11 @@ page: ## Test the ring page in a real browser: idle, while data moves, and with 
 e2e: ## End-to-end tests on a real Kubernetes: all, or those whose names contain ONLY
 	names=$$(tests/runner/ignored.sh e2e e2e-short); tests/e2e/run.sh $(or $(ONLY),$$names)
 
+.PHONY: $(E2E_QUARTERS)
+$(E2E_QUARTERS): e2e-%:
+	names=$$(tests/runner/ignored.sh e2e e2e-short | LC_ALL=C sort | sed -n '$*~$(words $(E2E_QUARTERS))p' | xargs); \
+		$(MAKE) --no-print-directory e2e ONLY="$$names"
+
 .PHONY: e2e-short
 e2e-short: ## The most important end-to-end tests: the operator with an API server, scaling, the sidecar and a host crash
 	tests/e2e/run.sh $$(tests/runner/ignored.sh $@)
@@ -478,4 +491,4 @@ ci: ## The CI suite: try-check, test and test-system, with 50 simulations
 
 .PHONY: nightly-targets
 nightly-targets:
-	@echo $(CPU_BOUND) $(TIME_SENSITIVE) compat-long soak advisories
+	@echo $(CPU_BOUND) $(SATURATING) $(WAITING) $(E2E_QUARTERS) compat-long soak advisories

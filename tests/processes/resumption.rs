@@ -4,12 +4,15 @@ use anyhow::ensure;
 use std::process::Command;
 use tempfile::TempDir;
 
-/// Each part appends its name to `../ran`. The first attempts of `flaky` and `killed` do not pass.
+/// Each part appends its name to `../ran`. The first attempts of `flaky` and `killed` do not pass. `sender` and `receiver` wait for each
+/// other, and append the names of their Kubernetes clusters instead.
 const MAKEFILE: &str = "\
 steady other:\n\t@echo $@ >>../ran\n\
 flaky:\n\t@echo $@ >>../ran; ! mkdir ../failed\n\
 killed:\n\t@echo $@ >>../ran; ! mkdir ../killed || kill -KILL $$RUNNER\n\
-editing:\n\t@echo $@ >>../ran; touch edited\n";
+editing:\n\t@echo $@ >>../ran; touch edited\n\
+sender:\n\t@timeout 60 sh -c 'echo $$ANNULUS_CLUSTER_NAME >../pipe'\n\
+receiver:\n\t@timeout 60 cat ../pipe >>../ran; echo $${ANNULUS_CLUSTER_NAME-default} >>../ran\n";
 
 struct Repository(TempDir);
 
@@ -62,7 +65,9 @@ impl Repository {
 #[test]
 #[ignore = "needs git: make unit-system"]
 fn resumed_run_repeats_only_failed_parts_and_keeps_reporting_their_failures() -> anyhow::Result<()> {
-    for arguments in ["--resume +other flaky steady", "--resume other +flaky +steady"] {
+    for arguments in
+        ["--resume +other flaky steady", "--resume other +flaky +steady", "--resume +other @flaky @steady"]
+    {
         let repository = Repository::new()?;
         for (has_passed, parts) in [(false, "flaky other steady"), (true, "flaky"), (true, "")] {
             let run = repository.run(arguments)?;
@@ -71,6 +76,16 @@ fn resumed_run_repeats_only_failed_parts_and_keeps_reporting_their_failures() ->
             assert_eq!(run.output.contains("attempt 1 of make flaky: failed"), has_passed, "{}", run.output);
         }
     }
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs git: make unit-system"]
+fn concurrent_part_overlaps_the_next_one_and_has_its_own_kubernetes() -> anyhow::Result<()> {
+    let repository = Repository::new()?;
+    repository.change("mkfifo ../pipe")?;
+    let run = repository.run("--resume @sender receiver")?;
+    assert_eq!((run.has_passed, &*run.parts), (true, "annulus-concurrent default"), "{}", run.output);
     Ok(())
 }
 

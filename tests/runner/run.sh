@@ -9,6 +9,9 @@
 #
 # Parts that are written as +PART run in the background, one after the other, and at a lower priority. That suits parts whose results do
 # not depend on time, such as builds and the simulation.
+#
+# Parts that are written as @PART also run one after the other, concurrently with the parts after them, but at the normal priority. They
+# use a local Kubernetes of their own, whose name ends in -concurrent.
 set -euo pipefail
 cd "${BASH_SOURCE[0]%/*}/../.."
 source tests/runner/attempts.sh
@@ -19,46 +22,53 @@ if [[ $1 == --resume ]]; then
   commit=$(clean_commit)
   [[ -n $commit ]] || echo "This is not a clean checkout of a commit, so all parts run, and this run cannot be resumed."
 fi
-parts=("${@#+}")
+parts=("${@#[+@]}")
 records=$logs/${commit:-latest}
 mkdir -p "$records"
 [[ -n $commit ]] || for part in "${parts[@]}"; do rm -f "$records/$part".*; done
 
 # The end-to-end tests need a Kubernetes cluster. If they use the local one, its components are built from source. That takes
 # minutes the first time, so start the build now, at a low priority.
-if [[ " $*" == *" e2e"* ]] && tests/cluster/target.sh --is-local; then
+if [[ " ${parts[*]}" == *" e2e"* ]] && tests/cluster/target.sh --is-local; then
   nice -n 10 tests/cluster/tools.sh >"$logs/kubernetes.log" 2>&1 &
 fi
 
-# The process group of the background parts.
-background=
-trap '[[ -z $background ]] || kill -- "-$background" 2>/dev/null' EXIT
+# The process groups of the marked parts.
+groups=()
+trap 'kill -- "${groups[@]/#/-}" 2>/dev/null || true' EXIT
+started_marks=
 
-# start_background PART...: starts those that are marked with +.
-start_background() {
+# detach MARK PRIORITY PART...: starts the parts that have this mark, unless they have been started.
+detach() {
   local part marked=()
-  for part; do [[ $part != +* ]] || marked+=("${part#+}"); done
-  setsid tests/runner/background.sh "$records" "$commit" "${marked[@]}" </dev/null >/dev/null &
-  background=$!
+  [[ $started_marks != *"$1"* ]] || return 0
+  started_marks+=$1
+  for part in "${@:3}"; do [[ $part != "$1"* ]] || marked+=("${part#?}"); done
+  setsid tests/runner/detached.sh "$records" "$commit" "$2" "${marked[@]}" </dev/null >/dev/null &
+  groups+=($!)
 }
 
 for part; do
-  if has_passed "${part#+}"; then
-    printf '\n=== make %s has passed on this commit\n' "${part#+}"
+  if has_passed "${part#[+@]}"; then
+    printf '\n=== make %s has passed on this commit\n' "${part#[+@]}"
   elif [[ $part == +* ]]; then
     printf '\n=== make %s, in the background\n' "${part#+}"
-    [[ -n $background ]] || start_background "$@"
+    detach + low "$@"
+  elif [[ $part == @* ]]; then
+    printf '\n=== make %s, concurrently with the next parts\n' "${part#@}"
+    ANNULUS_CLUSTER_NAME=${ANNULUS_CLUSTER_NAME:-annulus}-concurrent detach @ normal "$@"
   else
     printf '\n=== make %s\n' "$part"
     attempt "$part"
   fi
 done
-if [[ -n $background ]]; then
-  # At their low priority, a busy machine would starve them.
-  echo 0 2>/dev/null >"/proc/$background/autogroup" || true
-  wait "$background"
-  background=
-fi
+# In reverse order, so that the background keeps its low priority until nothing else is left.
+while ((${#groups[@]})); do
+  # At a low priority, a busy machine would starve it.
+  echo 0 2>/dev/null >"/proc/${groups[-1]}/autogroup" || true
+  wait "${groups[-1]}"
+  unset 'groups[-1]'
+done
 
 printf '\n%6d s  in this run\n' "$SECONDS"
 report "${parts[@]}"
@@ -67,7 +77,7 @@ for part in "${parts[@]}"; do
   ! has_passed "$part" || continue
   result=1
   printf '\nFAILED: make %s (the full output is in %s)\n' "$part" "$(last_log_of "$part")"
-  [[ " $* " != *" +$part "* ]] || tail -n 20 "$(last_log_of "$part")"
+  [[ " $* " != *" "[+@]"$part "* ]] || tail -n 20 "$(last_log_of "$part")"
   tests/runner/failures.awk -v part="$part" "$(last_log_of "$part")"
 done
 [[ $result != 0 || -z $commit ]] || printf '\nAll parts have passed on %s.\n' "$commit"
