@@ -22,7 +22,6 @@ start_etcd() {
   spawn etcd control-plane etcd --data-dir "$run/etcd" --unsafe-no-fsync \
     --listen-client-urls http://127.0.0.1:2379 --advertise-client-urls http://127.0.0.1:2379 \
     --listen-peer-urls http://127.0.0.1:2380
-  weigh "$cgroup" "$cluster_shares"
   weigh "$cgroup/control-plane" "$control_plane_shares"
 }
 

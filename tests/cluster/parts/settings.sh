@@ -36,8 +36,6 @@ dns_service_ip=10.96.0.10
 api_url=https://$node_network.1:6443
 nodes_max=9
 
-# The cgroup CPU shares of the whole cluster. Each other session has 1024, so a concurrent build cannot starve the pods.
-cluster_shares=8192
 # The cgroup CPU shares of a Kubernetes node's pods: the value that a kubelet sets on a host with two CPUs.
 pods_shares=2048
 # The control plane normally has its own hosts. Here it shares the CPUs with the pods, at a lower priority.
