@@ -26,7 +26,7 @@ async fn host_with_two_of_six_pods_can_crash() -> anyhow::Result<()> {
 }
 
 #[tokio::test]
-#[ignore = "needs a Kubernetes: make e2e"]
+#[ignore = "needs a Kubernetes: make e2e-hosts"]
 async fn any_host_can_crash_lose_its_volumes_and_be_drained() -> anyhow::Result<()> {
     hosts::require_local()?;
     fresh_namespace("hosts").await?;
@@ -53,7 +53,7 @@ async fn any_host_can_crash_lose_its_volumes_and_be_drained() -> anyhow::Result<
 }
 
 #[tokio::test]
-#[ignore = "needs a Kubernetes: make e2e"]
+#[ignore = "needs a Kubernetes: make e2e-hosts"]
 async fn cluster_that_ignores_hosts_is_warned_switched_and_drained_with_five_replicas() -> anyhow::Result<()> {
     let kvc = cluster("switch", 5, "failureDomain: Pod").await?;
     wait_for_condition(&kvc, "FaultTolerant", "without a majority; set spec.failureDomain to Host").await?;
