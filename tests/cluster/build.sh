@@ -6,8 +6,10 @@
 set -euo pipefail
 cd "${BASH_SOURCE[0]%/*}/../.."
 export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-${XDG_CACHE_HOME:-$HOME/.cache}/annulus/target}
+# Sets ANNULUS_TARGET to the kind of Kubernetes cluster that will be used.
+eval "$(tests/cluster/target.sh)"
 tools_pid=
-if tests/cluster/target.sh --is-local; then
+if [[ $ANNULUS_TARGET == local ]]; then
   tests/cluster/tools.sh &
   tools_pid=$!
 fi
