@@ -1,7 +1,7 @@
 //! Benchmark clients for atomic operations: locks, transactions and read-modify-write commands. `Mix` selects the operation.
 
 use super::resp::wait_command;
-use super::{Connections, MEASURING, Mix, RequestGenerator, STOPPED, Shared, Stats, WriteCommand};
+use super::{Connections, Mix, Phase, RequestGenerator, Shared, Stats, WriteCommand};
 use crate::keys::KeySpace;
 use crate::systems::{RespTarget, WaitMode};
 use redis::{Connection, Pipeline, Value};
@@ -36,7 +36,7 @@ pub(super) fn start(
     Ok(connections.into_iter().enumerate().map(start).collect())
 }
 
-/// Sends one operation at a time until the phase is `STOPPED`. Operations that complete during the warm-up are not recorded.
+/// Sends one operation at a time until the measurement stops. Operations that complete during the warm-up are not recorded.
 fn run_client(
     shared: &Shared,
     target: &RespTarget,
@@ -64,10 +64,10 @@ fn run_client(
             }
             mix => run_lock_or_multi(connection, mix, &unique_key, target.wait),
         };
-        match shared.phase.load(Ordering::Relaxed) {
-            MEASURING => stats.record(/* operations */ 1, sent_at, result),
-            STOPPED => break,
-            _ => {}
+        match shared.window.complete_request() {
+            Phase::Measuring => stats.record(/* operations */ 1, sent_at, result),
+            Phase::Stopped => break,
+            Phase::WarmingUp => {}
         }
     }
     shared.client_stats.lock().push(stats);

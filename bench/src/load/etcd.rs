@@ -1,6 +1,6 @@
 //! The benchmark's gRPC clients for etcd. Each client has one connection, and the clients are spread evenly over etcd's members.
 
-use super::{MEASURING, RequestGenerator, STOPPED, Shared, Stats};
+use super::{Phase, RequestGenerator, Shared, Stats};
 use crate::keys::KeySpace;
 use crate::proto::etcd::kv_client::KvClient;
 use crate::proto::etcd::request_op::Request;
@@ -8,7 +8,6 @@ use crate::proto::etcd::{PutRequest, RangeRequest, RequestOp, TxnRequest};
 use anyhow::Context;
 use bytes::Bytes;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Instant;
 use tokio::task::JoinHandle;
 use tonic::transport::Channel;
@@ -56,11 +55,10 @@ async fn run_client(
         } else {
             get(&mut connection, key, shared.keys.value_bytes()).await
         };
-        match shared.phase.load(Ordering::Relaxed) {
-            MEASURING => stats.record(OPERATIONS_PER_REQUEST, sent_at, result),
-            STOPPED => break,
-            // Requests during the warm-up are not recorded.
-            _ => {}
+        match shared.window.complete_request() {
+            Phase::Measuring => stats.record(OPERATIONS_PER_REQUEST, sent_at, result),
+            Phase::Stopped => break,
+            Phase::WarmingUp => {}
         }
     }
     shared.client_stats.lock().push(stats);

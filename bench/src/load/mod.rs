@@ -6,12 +6,14 @@ mod connections;
 mod etcd;
 mod generator;
 mod resp;
+mod window;
 
 pub use atomic::counter_beside;
 pub use resp::wait_command;
 
 use connections::Connections;
 use generator::RequestGenerator;
+use window::{Phase, Window};
 
 use crate::keys::KeySpace;
 use crate::process;
@@ -20,7 +22,6 @@ use anyhow::{Context, bail};
 use hdrhistogram::Histogram;
 use parking_lot::Mutex;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::{Duration, Instant};
 
 /// The operations that clients send.
@@ -190,11 +191,6 @@ impl Outcome {
     }
 }
 
-// The values of `Shared::phase`.
-const WARMING: u8 = 0;
-const MEASURING: u8 = 1;
-const STOPPED: u8 = 2;
-
 /// The highest latency that the histogram can record, in microseconds.
 const LATENCY_MICROS_MAX: u64 = 60_000_000;
 /// The precision of the latency histogram.
@@ -204,7 +200,7 @@ const SIGNIFICANT_DIGITS: u8 = 3;
 struct Shared {
     keys: Arc<KeySpace>,
     workload: Workload,
-    phase: AtomicU8,
+    window: Window,
     client_stats: Mutex<Vec<Stats>>,
 }
 
@@ -254,7 +250,7 @@ pub async fn run(
     let shared = Arc::new(Shared {
         keys: keys.clone(),
         workload,
-        phase: AtomicU8::new(WARMING),
+        window: Window::default(),
         client_stats: Mutex::default(),
     });
     let pids = system.pids();
@@ -265,11 +261,7 @@ pub async fn run(
     };
     tokio::time::sleep(settings.warm_up).await;
     let (server_before, driver_before) = (process::cpu_time(&pids)?, process::own_cpu_time()?);
-    let started = Instant::now();
-    shared.phase.store(MEASURING, Ordering::Relaxed);
-    tokio::time::sleep(settings.measured).await;
-    shared.phase.store(STOPPED, Ordering::Relaxed);
-    let seconds = started.elapsed().as_secs_f64();
+    let seconds = shared.window.measure(settings.measured).await.as_secs_f64();
     let server = process::cpu_time(&pids)? - server_before;
     let driver = process::own_cpu_time()? - driver_before;
     for client in clients {

@@ -3,13 +3,12 @@
 //! Keys are identified by number, and `KeySpace::key` returns a key's name. The target's `WaitMode` says whether writes are followed
 //! by a `WAIT` for replication, and whether the `WAIT` is pipelined with the write or sent after the write's reply.
 
-use super::{Connections, MEASURING, RequestGenerator, STOPPED, Shared, Stats};
+use super::{Connections, Phase, RequestGenerator, Shared, Stats};
 use crate::keys::KeySpace;
 use crate::systems::{RespTarget, WaitMode};
 use anyhow::bail;
 use redis::{Cmd, Connection, ConnectionLike, Value};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Instant;
 use tokio::task::JoinHandle;
 
@@ -60,11 +59,10 @@ fn run_client(
         if is_write && wait == WaitMode::AfterReply && result.is_ok() {
             result = wait_for_replication(connection);
         }
-        match shared.phase.load(Ordering::Relaxed) {
-            MEASURING => stats.record(batch_operations, sent_at, result),
-            STOPPED => break,
-            // Still warming up.
-            _ => {}
+        match shared.window.complete_request() {
+            Phase::Measuring => stats.record(batch_operations, sent_at, result),
+            Phase::Stopped => break,
+            Phase::WarmingUp => {}
         }
     }
     shared.client_stats.lock().push(stats);
