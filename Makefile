@@ -331,9 +331,11 @@ compat: ## Client libraries against a ring on loopback, or on a Kubernetes: make
 	$(BUILD) --bin annulus-node
 	ONLY='$(ONLY)' WHERE='$(WHERE)' tests/compat/run.sh
 
+LIBRARY_SUITES := rq asynq redis-py redis-py-modules fakeredis fakeredis-modules bullmq bullmq-tagged redisson
+
 .PHONY: compat-long
-compat-long: ## The test suites of BullMQ and Redisson, which take over an hour
-	$(MAKE) --no-print-directory compat ONLY='bullmq-tests bullmq-tagged-tests redisson-tests'
+compat-long: ## The test suites of Redis and of its client libraries, which take hours
+	$(MAKE) --no-print-directory compat ONLY='$(addsuffix -tests,redis $(LIBRARY_SUITES))'
 
 .PHONY: page
 page: ## Test the ring page in a real browser: idle, while data moves, and with nodes down

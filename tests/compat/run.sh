@@ -132,12 +132,14 @@ check other-servers "[ -x '$cache/python/bin/python' ] || python3 -m venv '$cach
 
 # The test suites of Redis and other projects, each against its own ring.
 if [ "$where" = loopback ]; then
-  check redis-tests "$here/../setup/packages.sh redis-server=redis-server tclsh=tcl" \
-    "env ANNULUS_NODE='$target/debug/annulus-node' python3 '$here/redis_tests.py'"
   declare -A suite_minutes=([bullmq]=45 [redisson]=90)
-  suites=(rq asynq redis-py fakeredis redis-py-modules fakeredis-modules jsonpath redis-8)
-  # These take too long to run unless they are named.
-  [[ -z $only ]] || suites+=(bullmq bullmq-tagged redisson)
+  suites=(jsonpath redis-8)
+  # The long suites run only if they are named, as `make compat-long` does.
+  if [[ -n $only ]]; then
+    check redis-tests "$here/../setup/packages.sh redis-server=redis-server tclsh=tcl" \
+      "env ANNULUS_NODE='$target/debug/annulus-node' python3 '$here/redis_tests.py'"
+    suites+=(rq asynq redis-py redis-py-modules fakeredis fakeredis-modules bullmq bullmq-tagged redisson)
+  fi
   for suite in "${suites[@]}"; do
     check "$suite-tests" "$here/../setup/packages.sh ip=iproute2 && python3 '$here/suites.py' install $suite" \
       "env ANNULUS_NODE='$target/debug/annulus-node' python3 '$here/suites.py' run $suite" "${suite_minutes[$suite]-}"
