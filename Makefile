@@ -308,10 +308,12 @@ sick: ## Measure the harm of nodes with a faulty network, disk, CPU or clock: ON
 	$(BUILD) -q --bin annulus-node --bin annulus-faults
 	'$(CARGO_TARGET_DIR)/debug/annulus-faults' sick $(SICK_FLAGS) $(ONLY)
 
+# With four rings at once, two CPUs sustain only half the rate of writes. `unit-system` and `unit-long` have short outages of the other two.
 .PHONY: outage
-outage: ## Keep a node of a cache and of a session store down under load, in rings of three and five: MINUTES=20, ONLY=cache
+outage: ## Keep a node down under load, in a cache of five nodes and a session store of three: MINUTES=20. ONLY=cache runs both sizes
 	$(BUILD) -q --bin annulus-node
-	OUTAGE_MINUTES=$(MINUTES) tests/runner/nextest.sh --workspace --profile outage --run-ignored only --test processes full_disk::outage::$(ONLY)
+	names=$(if $(ONLY),full_disk::outage::$(ONLY),$$(tests/runner/ignored.sh $@)); \
+		OUTAGE_MINUTES=$(MINUTES) tests/runner/nextest.sh --workspace --profile outage --run-ignored only --test processes $$names
 
 # A node binary to check instead of this checkout's, and flags for the checker: see tests/checker/README.md.
 NODE_PROGRAM ?=
