@@ -333,11 +333,9 @@ compat: ## Client libraries against a ring on loopback, or on a Kubernetes: make
 	$(BUILD) --bin annulus-node
 	ONLY='$(ONLY)' WHERE='$(WHERE)' tests/compat/run.sh
 
-LIBRARY_SUITES := rq asynq redis-py redis-py-modules fakeredis fakeredis-modules bullmq bullmq-tagged redisson
-
 .PHONY: compat-long
 compat-long: ## The test suites of Redis and of its client libraries, which take hours
-	$(MAKE) --no-print-directory compat ONLY='$(addsuffix -tests,redis $(LIBRARY_SUITES))'
+	$(MAKE) --no-print-directory compat ONLY=long
 
 .PHONY: page
 page: ## Test the ring page in a real browser: idle, while data moves, and with nodes down

@@ -4,6 +4,7 @@
 # or its code does not compile.
 #
 #   ONLY="go java"     run only the checks with these names
+#   ONLY=long          run the long test suites of other projects, which are otherwise skipped unless they are named
 #   WHERE=sidecar      through a sidecar; with ONLY=sidecar as well, only measure the sidecar's overhead
 #   WHERE=kubernetes   against a cluster that the operator runs, instead of processes on loopback; KEEP=1 keeps that cluster
 set -euo pipefail
@@ -12,6 +13,8 @@ here=$(cd "$(dirname "$0")" && pwd)
 cache=${XDG_CACHE_HOME:-$HOME/.cache}/annulus/compat
 target=${CARGO_TARGET_DIR:-$here/../../target}
 only=${ONLY:-}
+long_suites=(rq asynq redis-py redis-py-modules fakeredis fakeredis-modules bullmq bullmq-tagged redisson)
+[ "$only" != long ] || only="redis-tests ${long_suites[*]/%/-tests}"
 where=${WHERE:-loopback}
 scripts=$(mktemp -d)
 # Where the JavaScript tests find their libraries.
@@ -134,11 +137,10 @@ check other-servers "[ -x '$cache/python/bin/python' ] || python3 -m venv '$cach
 if [ "$where" = loopback ]; then
   declare -A suite_minutes=([bullmq]=45 [redisson]=90)
   suites=(jsonpath redis-8)
-  # The long suites run only if they are named, as `make compat-long` does.
   if [[ -n $only ]]; then
     check redis-tests "$here/../setup/packages.sh redis-server=redis-server tclsh=tcl" \
       "env ANNULUS_NODE='$target/debug/annulus-node' python3 '$here/redis_tests.py'"
-    suites+=(rq asynq redis-py redis-py-modules fakeredis fakeredis-modules bullmq bullmq-tagged redisson)
+    suites+=("${long_suites[@]}")
   fi
   for suite in "${suites[@]}"; do
     check "$suite-tests" "$here/../setup/packages.sh ip=iproute2 && python3 '$here/suites.py' install $suite" \
