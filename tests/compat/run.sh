@@ -65,7 +65,8 @@ check valkey-glide "[ -x '$cache/python/bin/python' ] || python3 -m venv '$cache
   "'$cache/python/bin/python' -W ignore '$here/valkey_glide.py'"
 check javascript "mkdir -p '$cache/javascript' && cd '$cache/javascript' && npm install --no-audit --no-fund --prefix . ioredis@5 redis@5" \
   "node '$here/javascript.mjs'"
-check go "rm -rf '$cache/go-src' && cp -r '$here/go' '$cache/go-src' && cd '$cache/go-src' && go mod tidy && go build -o '$cache/go' ." \
+# -mod=mod adds only the modules that a program imports. `go mod tidy` would also download those that its libraries' tests import.
+check go "rm -rf '$cache/go-src' && cp -r '$here/go' '$cache/go-src' && cd '$cache/go-src' && go build -mod=mod -o '$cache/go' ." \
   "'$cache/go'"
 check java "rm -rf '$cache/java-src' && cp -r '$here/java' '$cache/java-src' && cd '$cache/java-src' && mvn -q -B package dependency:copy-dependencies" \
   "java -cp '$cache/java-src/target/classes:$cache/java-src/target/dependency/*' Compat"
@@ -99,7 +100,7 @@ check javascript-uses "mkdir -p '$cache/javascript' && cd '$cache/javascript' &&
   @keyv/redis @socket.io/redis-adapter bee-queue bottleneck bull bullmq cache-manager connect-redis express express-rate-limit express-session keyv rate-limit-redis \
   rate-limiter-flexible redis-semaphore redlock@5.0.0-beta.2 socket.io socket.io-client unstorage" \
   "node '$applications/javascript.mjs'"
-check go-uses "rm -rf '$cache/go-uses-src' && cp -r '$applications/go' '$cache/go-uses-src' && cd '$cache/go-uses-src' && go mod tidy && go build -o '$cache/go-uses' ." \
+check go-uses "rm -rf '$cache/go-uses-src' && cp -r '$applications/go' '$cache/go-uses-src' && cd '$cache/go-uses-src' && go build -mod=mod -o '$cache/go-uses' ." \
   "'$cache/go-uses'"
 check go-vet "[ -x '$cache/go' ] && [ -x '$cache/go-uses' ]" \
   "bash -c 'cd $cache/go-src && go vet . && cd $cache/go-uses-src && go vet .'"
