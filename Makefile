@@ -270,7 +270,7 @@ planted: plant ## Inject known bugs one at a time, and report which checker find
 unit-system: ## Tests that are slow, or need root or redis-server (which this installs). Takes ONLY
 unit-long: ## The slowest tests of backups, standbys, migrations, caches and full disks. Takes ONLY
 unit-system unit-long:
-	tests/setup/packages.sh redis-server=redis-server age=age strace=strace script=bsdutils
+	tests/setup/packages.sh redis-server=redis-server age=age strace=strace script=bsdutils openssl=openssl
 	$(BUILD) -q $(PROGRAMS)
 	ulimit -Sn hard; names=$$(tests/runner/ignored.sh $@ | paste -sd '|'); \
 		tests/runner/nextest.sh --workspace --run-ignored only --filterset "test(/(^|::)($$names)$$/)" $(ONLY)

@@ -1,14 +1,20 @@
 //! `annulus-node copy` migrates a constantly changing redis-server into a ring of real processes. All data must arrive, even
 //! though clients keep writing and the tests kill processes.
 //!
-//! *The copy* is the `annulus-node copy` process. It follows the source's changes until the *cutover*, which is triggered by setting
-//! the key `annulus:switch` on the source. With `--once`, the copy exits as soon as all keys are equal on both sides. With `--anew`,
+//! *The copy* is the `annulus-node copy` process. It follows the source's changes until the *cutover*, which is requested on the
+//! source with a key or a message. With `--once`, the copy exits as soon as all keys are equal on both sides. With `--anew`,
 //! it accepts a ring that already has data, and deletes the keys that the source does not have.
 //!
 //! `fill` writes keys of all types, `Clients` change them at random, and `Probe` measures latency. `wait_for` waits for any of its
 //! `|`-separated phrases in the copy's progress message. `compare` fails unless both sides are equal, and returns the number of keys.
 
+mod access;
+mod deployments;
+mod histories;
+mod replicas;
+mod resharding;
 mod skipped_keys;
+mod tls;
 mod world;
 
 pub(crate) use world::CopyProcess;
@@ -16,6 +22,7 @@ pub(crate) use world::CopyProcess;
 use annulus_tests::redis_server::RedisServer;
 use annulus_tests::ring::{Ring, signal};
 use anyhow::ensure;
+use deployments::Cluster;
 use nix::sys::signal::Signal;
 use redis::{Connection, cmd, pipe};
 use std::time::{Duration, Instant};
@@ -207,21 +214,9 @@ fn a_user_without_channels_copies_all_databases() -> anyhow::Result<()> {
 #[test]
 #[ignore = "needs redis-server: make unit-system"]
 fn all_primaries_of_a_cluster_are_copied() -> anyhow::Result<()> {
-    let settings = ["--cluster-enabled", "yes", "--cluster-config-file", "nodes.conf"];
-    let servers = [RedisServer::start(&settings)?, RedisServer::start(&settings)?, RedisServer::start(&settings)?];
+    let cluster = Cluster::start(&[0..=5000, 5001..=10_000, 10_001..=16_383], 0)?;
+    let servers = &cluster.servers;
     let mut ring = start_ring()?;
-    let mut connections = servers.iter().map(RedisServer::connect).collect::<anyhow::Result<Vec<_>>>()?;
-    for (connection, slots) in connections.iter_mut().zip([[0, 5000], [5001, 10_000], [10_001, 16_383]]) {
-        cmd("CLUSTER").arg("ADDSLOTSRANGE").arg(&slots).exec(connection)?;
-        cmd("CLUSTER").arg("MEET").arg("127.0.0.1").arg(servers[0].port).exec(connection)?;
-    }
-    let deadline = Instant::now() + Duration::from_secs(60);
-    while !connections.iter_mut().all(|connection| {
-        cmd("CLUSTER").arg("INFO").query::<String>(connection).is_ok_and(|info| info.contains("cluster_state:ok"))
-    }) {
-        ensure!(Instant::now() < deadline, "the servers did not form a cluster");
-        std::thread::sleep(Duration::from_millis(100));
-    }
     let client = redis::cluster::ClusterClient::new(servers.iter().map(RedisServer::url))?;
     let mut source_client = client.get_connection()?;
     for number in 0..KEYS / 2 {

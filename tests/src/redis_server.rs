@@ -21,12 +21,7 @@ impl RedisServer {
     /// # Errors
     /// Fails if redis-server is not installed, or does not respond.
     pub fn start(settings: &[&str]) -> anyhow::Result<Self> {
-        // In cluster mode, Redis also listens on its port plus 10,000. Both ports must be below the ephemeral
-        // ports, which start at 32,768.
-        let mut ports = std::iter::repeat_with(|| rand::random_range(16_000..20_000_u16));
-        let is_free =
-            |port: &u16| [0, 10_000].iter().all(|offset| TcpListener::bind(("127.0.0.1", port + offset)).is_ok());
-        let port = ports.find(is_free).context("no port is free")?;
+        let port = free_port()?;
         let (dir, settings) = (tempfile::tempdir()?, settings.iter().map(ToString::to_string).collect::<Vec<_>>());
         let process = spawn_and_wait(port, &dir, &settings)?;
         Ok(Self { process, dir, settings, port })
@@ -64,6 +59,19 @@ impl Drop for RedisServer {
         let _ = self.process.kill();
         let _ = self.process.wait();
     }
+}
+
+/// Returns a port on which a server can listen.
+///
+/// # Errors
+/// Fails if no port is free.
+pub fn free_port() -> anyhow::Result<u16> {
+    // In cluster mode, Redis also listens on its port plus 10,000. Both ports must be below the ephemeral
+    // ports, which start at 32,768.
+    let mut ports = std::iter::repeat_with(|| rand::random_range(16_000..20_000_u16)).take(1000);
+    let is_free =
+        |port: &u16| [0, 10_000].iter().all(|offset| TcpListener::bind(("127.0.0.1", port + offset)).is_ok());
+    ports.find(is_free).context("no port is free")
 }
 
 /// Starts the process, and waits up to 30 seconds until it responds to `PING`.

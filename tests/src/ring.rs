@@ -107,6 +107,12 @@ pub fn runs(default: usize) -> usize {
     std::env::var("ANNULUS_RUNS").ok().and_then(|runs| runs.parse().ok()).unwrap_or(default)
 }
 
+/// Returns the seeds of a randomized test. `ANNULUS_SEED` sets the first, and `ANNULUS_RUNS` replaces their `default` number.
+pub fn seeds(default: usize) -> impl Iterator<Item = u64> {
+    let first = std::env::var("ANNULUS_SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or(1);
+    (first..).take(runs(default))
+}
+
 /// Finds free ports for a ring of up to ten nodes, and returns the RESP port of its first node. Each node needs a RESP port, and the
 /// gRPC, peer and HTTP ports that are 1,000, 2,000 and 3,000 higher. Concurrent tests get different ports, even if they run in
 /// different processes and have not bound their ports yet.

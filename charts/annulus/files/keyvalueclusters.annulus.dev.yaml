@@ -3521,7 +3521,7 @@ spec:
                       Source of the data: a backup directory, its `latest` alias, a single backup (`s3://BUCKET/PREFIX/NAME`), or a Redis
                       `dump.rdb`, with the same URL schemes as `spec.backup.to`. It can also be a running Redis server: `redis://HOST:PORT`, or
                       `rediss://HOST:PORT` for TLS. Annulus copies the server's data, and then keeps copying its changes. To finish the
-                      migration, set the key `annulus:switch` on the Redis server.
+                      migration, send the Redis server `SET annulus:switch 1`, or `PUBLISH annulus:copy switch`.
                     maxLength: 1024
                     minLength: 1
                     type: string

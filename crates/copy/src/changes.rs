@@ -1,16 +1,18 @@
 //! Detects which keys change on the *source*, a Redis server whose data is being copied. It uses the server's replication stream or
 //! its keyspace notifications. The values are read separately, so duplicated or reordered changes are harmless.
 //!
-//! A `Link` is a connection to the source. The `control` link carries ordinary commands. A `ChangeFeed` opens a separate link, on
-//! which it receives the changes.
+//! A `Link` is a connection to the source. The `control` link carries ordinary commands. A `ChangeFeed` opens a separate link to the
+//! same server, on which it receives the changes.
 
+use super::cutover::CHANNEL;
+use super::identity::{Endpoint, ServerInfo};
 use super::key_queue::KeyQueue;
-use super::link::{Address, Incoming, Link, Reply, SourceConfig, SourceError};
+use super::link::{FEED_STRING_BYTES_MAX, Incoming, Link, Reply, SourceError};
 use annulus_redis::dataset::Key;
 use annulus_redis::{ChangedKeys, changed_keys};
 use bytes::Bytes;
 use parking_lot::Mutex;
-use std::io::{self, ErrorKind};
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
@@ -21,14 +23,9 @@ use tokio_util::task::AbortOnDropHandle;
 const PSYNC_ATTEMPTS_MAX: u32 = 10;
 /// Timeout of the first `PSYNC` attempt. Attempt n waits n times as long.
 const PSYNC_TIMEOUT: Duration = Duration::from_millis(300);
-/// Read timeout. A server sends a ping, or answers ours, every ten seconds.
-const READ_TIMEOUT: Duration = Duration::from_secs(60);
 const ACK_INTERVAL: Duration = Duration::from_secs(1);
-const PING_INTERVAL: Duration = Duration::from_secs(10);
-/// Maximum length of a string in a feed. A longer string is read as empty: only keys matter here, and Annulus cannot store such a key.
-const KEY_BYTES_MAX: u64 = 64 << 10;
-/// Maximum length of a chain of replicas.
-const REPLICA_CHAIN_MAX: usize = 4;
+/// Interval between checks whether the stream has reached an offset.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The value of `StreamPosition::database` while the selected database is not known yet.
 const UNKNOWN_DATABASE: u64 = u64::MAX;
 
@@ -39,7 +36,7 @@ pub type ChangeQueue = Arc<Mutex<KeyQueue>>;
 #[derive(Debug)]
 pub struct StreamPosition {
     /// The server's replication ID.
-    replication_id: String,
+    pub replication_id: String,
     /// The replication offset that has been read, in bytes.
     offset: AtomicU64,
     /// The database to which the next commands apply.
@@ -49,7 +46,7 @@ pub struct StreamPosition {
 /// The mechanism that reports changes on a server. Dropping it stops its task.
 pub enum ChangeFeed {
     /// The replication stream, which reports all changes in order.
-    Stream { position: Arc<StreamPosition>, task: AbortOnDropHandle<io::Error> },
+    Stream(Stream),
     /// Keyspace notifications, which report most changes. `is_enabled` is whether the server is known to send them: either its
     /// configuration says so, or a notification has arrived.
     Notifications { task: AbortOnDropHandle<io::Error>, is_enabled: Arc<AtomicBool> },
@@ -57,38 +54,43 @@ pub enum ChangeFeed {
     None,
 }
 
+/// A replication stream that is being read.
+pub struct Stream {
+    position: Arc<StreamPosition>,
+    task: AbortOnDropHandle<io::Error>,
+    /// Whether it continues an earlier stream, and has therefore missed no change.
+    is_resumed: bool,
+}
+
 impl ChangeFeed {
-    /// Starts a feed of a server's changes. `earlier_positions` has the positions that earlier feeds reached, on this server or
-    /// others. Returns the feed, and `true` if it resumes at one of these positions and has therefore missed no change.
-    pub async fn start(
-        config: &SourceConfig,
-        address: &Address,
+    /// Starts a feed for a server that offers no replication stream.
+    pub async fn without_stream(
+        endpoint: &Endpoint,
         control: &mut Link,
         changes: &ChangeQueue,
-        earlier_positions: &[Arc<StreamPosition>],
-    ) -> Result<(Self, bool), SourceError> {
-        let why = match start_replication(config, address, control, changes, earlier_positions).await {
+    ) -> Result<Self, SourceError> {
+        let why = match subscribe(endpoint, control, changes).await {
             Err(SourceError::Refused(why)) => why,
             started => return started,
         };
-        tracing::info!(server = %address, why, "no replication stream: using keyspace notifications");
-        let why = match subscribe(config, address, control, changes).await {
-            Err(SourceError::Refused(why)) => why,
-            started => return started.map(|feed| (feed, false)),
-        };
-        tracing::warn!(server = %address, why, "no keyspace notifications either: detecting changes by comparing all keys");
-        Ok((Self::None, false))
+        tracing::warn!(server = %endpoint.address, why, "no keyspace notifications either: detecting changes by comparing all keys");
+        Ok(Self::None)
     }
 
     /// Returns the position in the replication stream, or `None` if there is no stream.
     pub fn position(&self) -> Option<&Arc<StreamPosition>> {
-        if let Self::Stream { position, .. } = self { Some(position) } else { None }
+        if let Self::Stream(stream) = self { Some(&stream.position) } else { None }
+    }
+
+    /// Returns whether the feed continues an earlier one, and has therefore missed no change.
+    pub fn is_resumed(&self) -> bool {
+        matches!(self, Self::Stream(stream) if stream.is_resumed)
     }
 
     /// Returns whether the feed's task has ended, for example because its connection broke.
     pub fn has_ended(&self) -> bool {
         match self {
-            Self::Stream { task, .. } | Self::Notifications { task, .. } => task.is_finished(),
+            Self::Stream(Stream { task, .. }) | Self::Notifications { task, .. } => task.is_finished(),
             Self::None => false,
         }
     }
@@ -96,7 +98,7 @@ impl ChangeFeed {
     /// Returns whether it is possible that the feed reports nothing although keys change.
     pub fn may_miss_all_changes(&self) -> bool {
         match self {
-            Self::Stream { .. } => false,
+            Self::Stream(_) => false,
             Self::Notifications { is_enabled, .. } => !is_enabled.load(Relaxed),
             Self::None => true,
         }
@@ -110,125 +112,107 @@ impl StreamPosition {
     }
 }
 
-/// Returns a server's replication ID and offset.
-pub async fn replication_info(control: &mut Link) -> Result<(String, u64), SourceError> {
-    let reply = control.request(&[b"INFO", b"replication"]).await?.text();
-    let field = |name: &str| reply.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
-    let offset = field("master_repl_offset").and_then(|offset| offset.parse().ok());
-    let (Some(replication_id), Some(offset)) = (field("master_replid"), offset) else {
-        return Err(SourceError::Refused(String::from("INFO replication reports no replication ID or offset")));
-    };
-    Ok((replication_id.to_owned(), offset))
-}
-
-/// Requests the replication stream, without a full resynchronization. The first attempt resumes at this server's entry in
-/// `earlier_positions`, if any. Otherwise the stream starts at the current offset. Returns the feed, and whether it has resumed.
-///
-/// A server that has had no replica recently has no replication backlog, so it can offer only a full resynchronization. In that
-/// case this function disconnects and retries. The failed request has made the server create a backlog, so a later attempt succeeds.
-async fn start_replication(
-    config: &SourceConfig,
-    address: &Address,
-    control: &mut Link,
-    changes: &ChangeQueue,
-    earlier_positions: &[Arc<StreamPosition>],
-) -> Result<(ChangeFeed, bool), SourceError> {
-    for attempt in 1..=PSYNC_ATTEMPTS_MAX {
-        let (replication_id, current_offset) = replication_info(control).await?;
-        let earlier =
-            earlier_positions.iter().find(|position| attempt == 1 && position.replication_id == replication_id);
-        let offset = earlier.map_or(current_offset, |position| position.offset.load(Relaxed));
-        let database = earlier.map_or(UNKNOWN_DATABASE, |position| position.database.load(Relaxed));
-        let mut link = Link::open(config, address).await?;
-        // With `capa eof`, the server delays a full resynchronization to wait for more replicas. That leaves time to disconnect.
-        link.request(&[b"REPLCONF", b"capa", b"eof"]).await.map_err(SourceError::into_refusal)?;
-        let next_offset = (offset + 1).to_string();
-        let psync_reply = timeout(
-            PSYNC_TIMEOUT * attempt,
-            link.request(&[b"PSYNC", replication_id.as_bytes(), next_offset.as_bytes()]),
-        )
-        .await;
-        match psync_reply {
-            Ok(Ok(Reply::Simple(word))) if word.starts_with("CONTINUE") => {}
-            Ok(Err(error)) => return Err(error.into_refusal()),
-            _ => continue,
-        }
-        let position = StreamPosition { replication_id, offset: offset.into(), database: database.into() };
-        let position = Arc::new(position);
-        let (incoming, outgoing) = link.split();
-        let (task_position, changes) = (position.clone(), changes.clone());
-        let task = tokio::spawn(async move {
-            tokio::select! {
-                // Always acknowledge offset 0, so that this connection never counts for `WAIT`.
-                error = outgoing.repeat(&[b"REPLCONF", b"ACK", b"0"], ACK_INTERVAL) => error,
-                error = read_stream(incoming, &task_position, &changes) => error,
+impl Stream {
+    /// Requests the replication stream, without a full resynchronization. The first attempt resumes at the entry of
+    /// `earlier_positions` that has the server's replication ID, if any. Otherwise the stream starts at the current offset.
+    ///
+    /// A server that has had no replica recently has no replication backlog, so it can offer only a full resynchronization. In that
+    /// case this function disconnects and retries. The failed request has made the server create a backlog, so a later attempt succeeds.
+    pub async fn start(
+        endpoint: &Endpoint,
+        control: &mut Link,
+        changes: &ChangeQueue,
+        earlier_positions: &[Arc<StreamPosition>],
+    ) -> Result<Self, SourceError> {
+        for attempt in 1..=PSYNC_ATTEMPTS_MAX {
+            let mut link = endpoint.connect().await?;
+            let (replication_id, current_offset) = replication_state(control).await?;
+            let earlier = earlier_positions
+                .iter()
+                .find(|position| attempt == 1 && position.replication_id == replication_id);
+            let offset = earlier.map_or(current_offset, |position| position.offset.load(Relaxed));
+            let database = earlier.map_or(UNKNOWN_DATABASE, |position| position.database.load(Relaxed));
+            // With `capa eof`, the server delays a full resynchronization to wait for more replicas. That leaves time to disconnect.
+            link.request(&[b"REPLCONF", b"capa", b"eof"]).await.map_err(SourceError::into_refusal)?;
+            let next_offset = (offset + 1).to_string();
+            let psync = [b"PSYNC", replication_id.as_bytes(), next_offset.as_bytes()];
+            match timeout(PSYNC_TIMEOUT * attempt, link.request(&psync)).await {
+                Ok(Ok(Reply::Simple(word))) if word.starts_with("CONTINUE") => {}
+                Ok(Err(error)) => return Err(error.into_refusal()),
+                _ => continue,
             }
-        });
-        let feed = ChangeFeed::Stream { position: position.clone(), task: AbortOnDropHandle::new(task) };
-        if database == UNKNOWN_DATABASE {
-            let mut primary = connect_to_primary(config, control).await?;
-            discover_database(primary.as_mut().unwrap_or(control), &position).await?;
+            let position = StreamPosition { replication_id, offset: offset.into(), database: database.into() };
+            let position = Arc::new(position);
+            let task = tokio::spawn(replicate(link, position.clone(), changes.clone()));
+            return Ok(Self { position, task: AbortOnDropHandle::new(task), is_resumed: earlier.is_some() });
         }
-        return Ok((feed, earlier.is_some()));
+        Err(SourceError::Refused(String::from("the server offers its replicas only full resynchronization")))
     }
-    Err(SourceError::Refused(String::from("the server offers its replicas only full resynchronization")))
-}
 
-/// If the server is a replica, connects to the primary at the top of its chain. Returns `None` if it is a primary.
-async fn connect_to_primary(config: &SourceConfig, control: &mut Link) -> Result<Option<Link>, SourceError> {
-    let mut found: Option<Link> = None;
-    for _ in 0..REPLICA_CHAIN_MAX {
-        let reply = found.as_mut().unwrap_or(&mut *control).request(&[b"INFO", b"replication"]).await?.text();
-        let field = |name: &str| reply.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
-        let (Some(host), Some(port)) = (field("master_host"), field("master_port")) else { break };
-        let address = Address { host: host.to_owned(), port: port.parse().unwrap_or(0) };
-        let opened = Link::open(config, &address).await;
-        found =
-            Some(opened.map_err(|error| SourceError::Refused(format!("cannot connect to its primary: {error}")))?);
+    /// Returns whether it is known to which database the stream's commands apply. Until then, the stream reports no changes.
+    pub fn knows_database(&self) -> bool {
+        self.position.database.load(Relaxed) != UNKNOWN_DATABASE
     }
-    Ok(found)
-}
 
-/// Finds out to which database the stream's commands apply. A server sends `SELECT` only when the database changes, so this function
-/// forces a `SELECT`: it runs `PUBLISH`, which is replicated but changes no data, in database 1 and then in database 0.
-/// `control` must be connected to the primary, because replicas only forward the primary's stream.
-async fn discover_database(control: &mut Link, position: &StreamPosition) -> Result<(), SourceError> {
-    let selected = control.request(&[b"SELECT", b"1"]).await;
-    if let Err(SourceError::Transient(why)) = &selected
-        && why.starts_with("ERR")
-    {
-        // There is only one database, as in a Redis Cluster.
-        position.database.store(0, Relaxed);
-        return Ok(());
-    }
-    selected?;
-    let reply = control.request(&[b"PUBLISH", b"annulus:copy", b""]).await;
-    // Select database 0 again even if `PUBLISH` failed, because later reads on this connection assume it.
-    control.request(&[b"SELECT", b"0"]).await?;
-    reply?;
-    control.request(&[b"PUBLISH", b"annulus:copy", b""]).await?;
-    for _ in 0..100 {
-        if position.database.load(Relaxed) != UNKNOWN_DATABASE {
+    /// Finds out to which database the stream's commands apply. A server sends `SELECT` only when the database changes, so this
+    /// function forces a `SELECT`: it runs `PUBLISH`, which is replicated but changes no data, in database 1 and then in database 0.
+    /// It needs the `primary`, because replicas only forward the primary's stream.
+    pub async fn discover_database(&self, primary: &mut Link) -> Result<(), SourceError> {
+        let selected = primary.request(&[b"SELECT", b"1"]).await;
+        if let Err(SourceError::Transient(why)) = &selected
+            && why.starts_with("ERR")
+        {
+            // There is only one database, as in a Redis Cluster.
+            self.position.database.store(0, Relaxed);
             return Ok(());
         }
-        tokio::time::sleep(PSYNC_TIMEOUT / 10).await;
+        selected?;
+        let publish = [b"PUBLISH", CHANNEL.as_bytes(), b""];
+        let reply = primary.request(&publish).await;
+        // Select database 0 again even if `PUBLISH` failed, because later reads on this connection assume it.
+        primary.request(&[b"SELECT", b"0"]).await?;
+        reply?;
+        primary.request(&publish).await?;
+        let (_, offset) = replication_state(primary).await?;
+        // The wait ends however long a replica lags, because a stream that stays silent times out.
+        while !self.position.has_reached(offset) && !self.knows_database() {
+            if self.task.is_finished() {
+                return Err(SourceError::Transient(String::from("the replication stream has ended")));
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        if !self.knows_database() {
+            return Err(SourceError::Refused(String::from(
+                "the replication stream does not specify its database",
+            )));
+        }
+        Ok(())
     }
-    Err(SourceError::Refused(String::from("the replication stream does not specify its database")))
+}
+
+/// Returns a server's replication ID and offset.
+async fn replication_state(link: &mut Link) -> Result<(String, u64), SourceError> {
+    let info = ServerInfo::query(link).await?;
+    let missing = || SourceError::Refused(String::from("INFO reports no replication ID or offset"));
+    info.replication_id.zip(info.offset).ok_or_else(missing)
+}
+
+/// Acts as a replica on `link`, until the connection fails.
+async fn replicate(link: Link, position: Arc<StreamPosition>, changes: ChangeQueue) -> io::Error {
+    let (incoming, outgoing) = link.split();
+    tokio::select! {
+        // Always acknowledge offset 0, so that this connection never counts for `WAIT`.
+        error = outgoing.repeat(&[b"REPLCONF", b"ACK", b"0"], ACK_INTERVAL) => error,
+        error = read_stream(incoming, &position, &changes) => error,
+    }
 }
 
 async fn read_stream(
-    mut incoming: Incoming<impl AsyncRead + Send + Unpin>,
+    incoming: Incoming<impl AsyncRead + Send + Unpin>,
     position: &StreamPosition,
     changes: &Mutex<KeyQueue>,
 ) -> io::Error {
-    let (start_offset, start_bytes) = (position.offset.load(Relaxed), incoming.bytes);
-    loop {
-        let bytes_before = incoming.bytes;
-        let command = match timeout(READ_TIMEOUT, incoming.next(KEY_BYTES_MAX)).await {
-            Ok(Ok(command)) => into_strings(command),
-            Ok(Err(error)) => return error,
-            Err(_) => return ErrorKind::TimedOut.into(),
-        };
+    let on_command = |command: Vec<Bytes>, bytes| {
         let database = position.database.load(Relaxed);
         match changed_keys(&command) {
             ChangedKeys::Database(number) => position.database.store(number, Relaxed),
@@ -236,34 +220,34 @@ async fn read_stream(
             // resumed, and in that case the caller compares all keys.
             ChangedKeys::Keys(_) if database == UNKNOWN_DATABASE => {}
             ChangedKeys::Keys(keys) => {
-                let (mut changes, now) = (changes.lock(), Instant::now());
+                let mut changes = changes.lock();
+                let now = Instant::now();
                 for (key_database, name) in keys {
                     let key = Key { database: key_database.unwrap_or(database), name };
-                    add_change(&mut changes, key, incoming.bytes - bytes_before, now);
+                    add_change(&mut changes, key, bytes, now);
                 }
             }
             // An overflowed queue means that any key may have changed.
             ChangedKeys::All => changes.lock().overflow(),
         }
-        position.offset.store(start_offset + incoming.bytes - start_bytes, Relaxed);
-    }
+        position.offset.fetch_add(bytes, Relaxed);
+    };
+    incoming.for_each(on_command).await
 }
 
 /// Queues a key that was named in a message of `message_bytes`. If its name may have been too long to read, a full comparison must
 /// find the key, so that it is reported as skipped.
 fn add_change(changes: &mut KeyQueue, key: Key, message_bytes: u64, now: Instant) {
-    if key.name.is_empty() && message_bytes > KEY_BYTES_MAX { changes.overflow() } else { changes.add(key, now) }
-}
-
-fn into_strings(reply: Reply) -> Vec<Bytes> {
-    let string = |reply| if let Reply::String(string) = reply { string } else { Bytes::new() };
-    reply.elements().into_iter().map(string).collect()
+    if key.name.is_empty() && message_bytes > FEED_STRING_BYTES_MAX {
+        changes.overflow()
+    } else {
+        changes.add(key, now)
+    }
 }
 
 /// Subscribes to the keyspace notifications of all databases, and enables them if that is permitted.
 async fn subscribe(
-    config: &SourceConfig,
-    address: &Address,
+    endpoint: &Endpoint,
     control: &mut Link,
     changes: &ChangeQueue,
 ) -> Result<ChangeFeed, SourceError> {
@@ -280,42 +264,22 @@ async fn subscribe(
             true
         }
         Err(why) => {
-            tracing::warn!(server = %address, %why, "notify-keyspace-events must be EA, or changes are detected late");
+            tracing::warn!(server = %endpoint.address, %why, "notify-keyspace-events must be EA, or changes are detected late");
             false
         }
     };
-    let mut link = Link::open(config, address).await?;
+    let mut link = endpoint.connect_or_any().await?;
     link.request(&[b"PSUBSCRIBE", b"__keyevent@*__:*"]).await.map_err(SourceError::into_refusal)?;
-    let (incoming, outgoing) = link.split();
-    let (changes, is_enabled) = (changes.clone(), Arc::new(AtomicBool::new(is_enabled)));
+    let changes = changes.clone();
+    let is_enabled = Arc::new(AtomicBool::new(is_enabled));
     let has_received = is_enabled.clone();
-    let task = tokio::spawn(async move {
-        tokio::select! {
-            error = outgoing.repeat(&[b"PING"], PING_INTERVAL) => error,
-            error = read_notifications(incoming, &changes, &has_received) => error,
+    let task = tokio::spawn(link.receive_messages(move |message, bytes| {
+        if let Some(key) = notification_key(&message) {
+            has_received.store(true, Relaxed);
+            add_change(&mut changes.lock(), key, bytes, Instant::now());
         }
-    });
+    }));
     Ok(ChangeFeed::Notifications { task: AbortOnDropHandle::new(task), is_enabled })
-}
-
-async fn read_notifications(
-    mut incoming: Incoming<impl AsyncRead + Send + Unpin>,
-    changes: &Mutex<KeyQueue>,
-    has_received: &AtomicBool,
-) -> io::Error {
-    loop {
-        let bytes_before = incoming.bytes;
-        match timeout(READ_TIMEOUT, incoming.next(KEY_BYTES_MAX)).await {
-            Ok(Ok(message)) => {
-                if let Some(key) = notification_key(&into_strings(message)) {
-                    has_received.store(true, Relaxed);
-                    add_change(&mut changes.lock(), key, incoming.bytes - bytes_before, Instant::now());
-                }
-            }
-            Ok(Err(error)) => return error,
-            Err(_) => return ErrorKind::TimedOut.into(),
-        }
-    }
 }
 
 /// Returns the key of a notification, whose channel is `__keyevent@DATABASE__:EVENT`.
@@ -339,7 +303,7 @@ mod tests {
     #[tokio::test]
     async fn replication_stream_yields_changed_keys_and_advances_the_offset() {
         let (queue_bytes_max, keys_max) = (10_000, 9);
-        let (changes, queued_before) = (Mutex::new(KeyQueue::new(queue_bytes_max)), Instant::now() + READ_TIMEOUT);
+        let changes = Mutex::new(KeyQueue::new(queue_bytes_max));
         let position = StreamPosition {
             replication_id: String::new(),
             offset: 100.into(),
@@ -348,9 +312,9 @@ mod tests {
         let lines = ["SET early 1", "SELECT 0", "SET a 1", "SELECT 3", "DEL b c", "PING", "MOVE b 1"];
         let bytes: Vec<u8> = lines.iter().flat_map(|line| command(line)).collect();
         let ended = read_stream(Incoming::new(&bytes[..]), &position, &changes).await;
-        assert_eq!(ended.kind(), ErrorKind::UnexpectedEof);
+        assert_eq!(ended.kind(), io::ErrorKind::UnexpectedEof);
         assert!(position.has_reached(100 + bytes.len() as u64) && !position.has_reached(101 + bytes.len() as u64));
-        let keys = changes.lock().take(keys_max, queued_before);
+        let keys = changes.lock().take(keys_max, Instant::now());
         let names: Vec<_> =
             keys.iter().map(|key| format!("{}/{}", key.database, String::from_utf8_lossy(&key.name))).collect();
         assert_eq!(names, ["0/a", "3/b", "3/c", "1/b"]);

@@ -4,16 +4,18 @@
 //! comparison*, which also deletes the keys that the source lacks. Meanwhile, each key that the source reports as changed is copied,
 //! and later *verified*: compared with the source again.
 //!
-//! An administrator requests the *cutover* by stopping the applications and setting `CUTOVER_KEY` on the source. The last changes
-//! are then copied, and the migration finishes.
+//! An administrator stops the applications, and then requests the *cutover*. The migration waits for replicas to catch up, and
+//! completes all passes. It then takes the servers' final offsets, copies the changes up to those offsets, and finishes.
 
 use super::changes::ChangeQueue;
+use super::cutover::{CHANNEL, CUTOVER_KEY, CUTOVER_MESSAGE};
 use super::key_queue::KeyQueue;
 use super::libraries::Libraries;
 use super::link::SourceError;
 use super::skipped_keys::SkippedKeys;
-use super::source::{CUTOVER_KEY, Cursor, Source, SourceValue};
+use super::source::{Cursor, Source};
 use super::target::{self, SyncOutcome};
+use super::values::SourceValue;
 use annulus_backup::{Progress, Skipped};
 use annulus_redis::dataset::{self, Key};
 use annulus_redis::store::KeyValue;
@@ -41,8 +43,17 @@ const MISMATCHES_MAX: u32 = 10;
 const MISMATCHED_KEYS_MAX: usize = 10_000;
 /// Interval between full comparisons of a source that reports no changes.
 const COMPARISON_INTERVAL: Duration = Duration::from_secs(60);
-/// Interval between checks for the cutover key.
-const CUTOVER_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Interval between checks for a request to cut over.
+const CUTOVER_POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Interval between checks of the servers' roles and hash slots.
+const TOPOLOGY_POLL_INTERVAL: Duration = Duration::from_secs(5);
+
+// Reasons for a full comparison. The topology supplies further ones.
+const FIRST_COMPARISON: &str = "the cluster has not been verified yet";
+const RECONNECTED: &str = "the source may have changed while the migration was not connected";
+const OVERFLOWED: &str = "the source has changed too many keys at once, or without naming them";
+const NO_FEED: &str = "the source reports no changes";
+const TOO_MANY_SKIPPED: &str = "there were too many skipped keys to track";
 
 /// A scan over all keys.
 enum Pass {
@@ -50,6 +61,16 @@ enum Pass {
     Source { cursor: Cursor, compare: bool },
     /// Scans the cluster's keys, to find those that the source no longer has.
     Target { position: u64 },
+}
+
+/// The stage of the cutover.
+#[derive(PartialEq, Eq)]
+enum Cutover {
+    NotRequested,
+    /// It was requested, but a pass may remain.
+    Requested,
+    /// No pass remains, and these replication offsets of the servers cover all writes.
+    Final(Vec<u64>),
 }
 
 /// The state of a migration. It outlives connections to the source.
@@ -67,13 +88,15 @@ pub struct Copier {
     counts_mismatches: bool,
     pass: Option<Pass>,
     pass_started: Instant,
-    /// Whether another full comparison must follow this pass.
-    needs_another_pass: bool,
-    /// The source's replication offsets when the cutover was detected.
-    cutover_offsets: Option<Vec<u64>>,
-    /// Whether to finish as soon as all keys are in sync, without waiting for the cutover key.
+    /// Why the current pass is needed, if it is a full comparison.
+    pass_reason: String,
+    /// Why another full comparison must follow this pass, if one must.
+    next_comparison: Option<String>,
+    cutover: Cutover,
+    /// Whether to finish as soon as all keys are in sync, without waiting for a request to cut over.
     once: bool,
-    cutover_checked_at: Instant,
+    next_cutover_poll: Instant,
+    next_topology_poll: Instant,
     /// Number of keys scanned in this pass.
     scanned_keys: u64,
     skipped: SkippedKeys,
@@ -82,7 +105,7 @@ pub struct Copier {
     throttled: HashMap<Key, Instant>,
     /// Whether a key has differed or failed to be written in the current iteration of the loop in `run`.
     found_difference: bool,
-    /// Why a write to the cluster, or a scan of it, has failed in that iteration.
+    /// Why a key could not be read or written in that iteration, or why the cluster could not be scanned.
     failure: Option<String>,
     /// Whether changes on the source may have been missed.
     missed_changes: bool,
@@ -91,6 +114,8 @@ pub struct Copier {
     pub may_shrink: bool,
     /// Whether the cutover succeeds even if keys are skipped.
     pub may_skip: bool,
+    /// Whether a pass has read all keys of the source, which shows that the user has the necessary permissions.
+    pub has_read_all_keys: bool,
 }
 
 impl Copier {
@@ -111,10 +136,12 @@ impl Copier {
             counts_mismatches: false,
             pass: Some(Pass::Source { cursor: Cursor::default(), compare: !is_cluster_empty }),
             pass_started: Instant::now(),
-            needs_another_pass: false,
-            cutover_offsets: None,
+            pass_reason: String::new(),
+            next_comparison: None,
+            cutover: Cutover::NotRequested,
             once,
-            cutover_checked_at: Instant::now(),
+            next_cutover_poll: Instant::now(),
+            next_topology_poll: Instant::now(),
             scanned_keys: 0,
             skipped: SkippedKeys::default(),
             libraries: Libraries::default(),
@@ -124,14 +151,55 @@ impl Copier {
             missed_changes: false,
             may_shrink: false,
             may_skip: false,
+            has_read_all_keys: false,
         }
     }
 
-    /// Copies until the cutover is requested and all keys are in sync, or until the connection to the source fails. `missed_changes`
-    /// means that the source may have changed unobserved before this connection was opened.
-    pub async fn run(&mut self, source: &mut Source, missed_changes: bool) -> Result<(), SourceError> {
-        self.cutover_offsets = None;
-        self.missed_changes |= missed_changes;
+    /// Copies until the cutover is requested and all keys are in sync, or until the connection to the source fails.
+    pub async fn run(&mut self, source: &mut Source) -> Result<(), SourceError> {
+        self.resume(source).await?;
+        loop {
+            source.check_feeds()?;
+            // Changes beyond the final offsets can be ignored: the applications have stopped, so such changes are only expirations.
+            let reached_cutover = matches!(&self.cutover, Cutover::Final(offsets) if source.has_received(offsets));
+            self.counts_mismatches = !source.may_miss_all_changes() || self.is_cutover_requested() && !self.once;
+            self.found_difference = false;
+            self.failure = self.libraries.synchronize(source, &*self.store).await?.err().map(cluster_failure);
+            let (mut busy, is_drained) = self.copy_changed(source).await?;
+            // The last step of a pass may queue keys for deletion, so the migration cannot finish in the same iteration.
+            let is_scanning = self.advance_pass(source).await?;
+            busy |= is_scanning;
+            if is_drained {
+                busy |= self.verify_copied(source).await?;
+            }
+            let is_in_sync =
+                self.failure.is_none() && (self.once || self.unverified.is_empty() && !self.found_difference);
+            let may_finish = reached_cutover && is_drained && !is_scanning && is_in_sync;
+            // The last values count only if their servers still have the same roles and slots afterwards.
+            if may_finish || Instant::now() >= self.next_topology_poll {
+                source.topology.refresh().await?;
+                self.next_topology_poll = Instant::now() + TOPOLOGY_POLL_INTERVAL;
+            }
+            self.schedule_comparison(source);
+            // Once no pass remains, the cluster mirrors the source, so `check_source_data_loss` applies again.
+            self.may_shrink &= self.pass.is_some();
+            self.report_progress(source);
+            if may_finish && self.pass.is_none() {
+                return Ok(());
+            }
+            self.advance_cutover(source).await?;
+            if self.failure.is_some() {
+                tokio::time::sleep(FAILURE_BACKOFF).await;
+            } else if !busy {
+                tokio::time::sleep(IDLE_DELAY).await;
+            }
+        }
+    }
+
+    /// Prepares for a new connection to the source, which may have changed unobserved.
+    async fn resume(&mut self, source: &mut Source) -> Result<(), SourceError> {
+        self.cutover = Cutover::NotRequested;
+        self.missed_changes |= !source.topology.is_resumed;
         let source_keys = source.count().await?;
         if self.missed_changes && !self.may_shrink {
             self.check_source_data_loss(source_keys).await?;
@@ -141,49 +209,31 @@ impl Copier {
             // restarted.
             let is_initial_load =
                 matches!(self.pass, Some(Pass::Source { compare: false, .. })) && self.scanned_keys == 0;
-            self.start_pass(!is_initial_load);
+            self.start_pass((!is_initial_load).then(|| String::from(RECONNECTED)));
         }
         self.progress.update(|report| report.keys_total = Some(source_keys));
-        loop {
-            // Fails if the source has stopped reporting changes.
-            source.check()?;
-            // Changes beyond the cutover offsets can be ignored: the applications have stopped, so such changes are only expirations.
-            let reached_cutover =
-                self.cutover_offsets.as_ref().is_some_and(|offsets| source.has_received(offsets));
-            self.counts_mismatches =
-                !source.may_miss_all_changes() || self.cutover_offsets.is_some() && !self.once;
-            self.found_difference = false;
-            self.failure = self.libraries.synchronize(source, &*self.store).await?.err();
-            let (mut busy, is_drained) = self.copy_changed(source).await?;
-            // The last step of a pass may queue keys for deletion, so the migration cannot finish in the same iteration.
-            let is_scanning = self.advance_pass(source).await?;
-            busy |= is_scanning;
-            if is_drained {
-                busy |= self.verify_copied(source).await?;
-            }
-            let is_comparison_due = self.cutover_offsets.is_none()
-                && source.may_miss_all_changes()
-                && self.pass_started.elapsed() >= COMPARISON_INTERVAL;
-            if self.changes.lock().take_overflow() | self.unverified.take_overflow() | is_comparison_due {
-                self.needs_another_pass = true;
-            }
-            if self.pass.is_none() && (self.needs_another_pass || self.skipped.needs_pass()) {
-                self.start_pass(/* compare */ true);
-            }
-            // Once no pass remains, the cluster mirrors the source, so `check_source_data_loss` applies again.
-            self.may_shrink &= self.pass.is_some();
-            self.report_progress();
-            let is_in_sync =
-                self.failure.is_none() && (self.once || self.unverified.is_empty() && !self.found_difference);
-            if reached_cutover && is_drained && !is_scanning && self.pass.is_none() && is_in_sync {
-                return Ok(());
-            }
-            self.poll_cutover(source).await?;
-            if self.failure.is_some() {
-                tokio::time::sleep(FAILURE_BACKOFF).await;
-            } else if !busy {
-                tokio::time::sleep(IDLE_DELAY).await;
-            }
+        Ok(())
+    }
+
+    /// Starts a full comparison if one is needed, or remembers it until the current pass ends.
+    fn schedule_comparison(&mut self, source: &mut Source) {
+        let has_overflowed = self.changes.lock().take_overflow() | self.unverified.take_overflow();
+        let is_poll_due = !self.is_cutover_requested()
+            && source.may_miss_all_changes()
+            && self.pass_started.elapsed() >= COMPARISON_INTERVAL;
+        let reasons = [
+            source.topology.take_change(),
+            has_overflowed.then_some(OVERFLOWED),
+            is_poll_due.then_some(NO_FEED),
+            (self.pass.is_none() && self.skipped.needs_pass()).then_some(TOO_MANY_SKIPPED),
+        ];
+        if let Some(reason) = reasons.into_iter().flatten().next() {
+            self.next_comparison = Some(reason.to_owned());
+        }
+        if self.pass.is_none()
+            && let Some(reason) = self.next_comparison.take()
+        {
+            self.start_pass(Some(reason));
         }
     }
 
@@ -201,12 +251,13 @@ impl Copier {
 
     /// Copies a batch of changed keys. Returns whether there were any keys to copy, and whether the queue was drained.
     async fn copy_changed(&mut self, source: &mut Source) -> Result<(bool, bool), SourceError> {
-        let (batch_size, now) = (source.batch_size(), Instant::now());
+        let batch_size = source.batch_size();
+        let now = Instant::now();
         let changed = self.changes.lock().take(batch_size, now);
         let is_drained = changed.len() < batch_size;
         let (throttled, changed): (Vec<_>, Vec<_>) =
             changed.into_iter().partition(|key| self.is_throttled(key, now));
-        throttled.into_iter().for_each(|key| self.changes.lock().add(key, now));
+        self.queue(throttled);
         for key in &changed {
             self.mismatches.remove(key);
         }
@@ -228,22 +279,32 @@ impl Copier {
         Ok(busy)
     }
 
+    fn is_cutover_requested(&self) -> bool {
+        self.cutover != Cutover::NotRequested
+    }
+
     /// Returns whether the cutover was requested and only the last changes remain.
     fn is_finishing(&self) -> bool {
-        self.cutover_offsets.is_some() && self.pass.is_none()
+        self.is_cutover_requested() && self.pass.is_none()
     }
 
     fn is_throttled(&self, key: &Key, now: Instant) -> bool {
         !self.is_finishing() && self.throttled.get(key).is_some_and(|until| *until > now)
     }
 
-    fn start_pass(&mut self, compare: bool) {
+    /// Starts a full comparison for the given reason, or without one, the initial load.
+    fn start_pass(&mut self, comparison_reason: Option<String>) {
+        let compare = comparison_reason.is_some();
         self.pass = Some(Pass::Source { cursor: Cursor::default(), compare });
+        self.pass_reason = comparison_reason.unwrap_or_default();
         self.pass_started = Instant::now();
         self.scanned_keys = 0;
         self.skipped.start_pass();
-        // A full comparison follows the initial load.
-        self.needs_another_pass = !compare;
+        self.next_comparison = (!compare).then(|| String::from(FIRST_COMPARISON));
+        // Keys may move between servers during the pass, so the final offsets must be taken after it.
+        if self.is_cutover_requested() {
+            self.cutover = Cutover::Requested;
+        }
     }
 
     /// Advances the current pass by one `SCAN` reply. Returns whether a pass was in progress.
@@ -256,6 +317,7 @@ impl Copier {
                 self.pass = Some(Pass::Source { cursor, compare });
                 match page? {
                     None => {
+                        self.has_read_all_keys = true;
                         self.skipped.finish_pass();
                         self.pass = compare.then_some(Pass::Target { position: 0 });
                     }
@@ -270,12 +332,11 @@ impl Copier {
             Some(Pass::Target { position }) => {
                 self.pass = Some(Pass::Target { position });
                 match dataset::scan_keys(&*self.store, position).await {
-                    Err(error) => self.failure = Some(error.to_string()),
+                    Err(error) => self.failure = Some(cluster_failure(error.to_string())),
                     Ok(page) => {
                         let missing = source.missing(page.keys).await?;
                         // Copying a key that the source lacks deletes it from the cluster.
-                        let (mut changes, now) = (self.changes.lock(), Instant::now());
-                        missing.into_iter().for_each(|key| changes.add(key, now));
+                        self.queue(missing);
                         self.pass = page.next.map(|position| Pass::Target { position });
                     }
                 }
@@ -289,18 +350,25 @@ impl Copier {
         keys.retain(|key| key.database != 0 || key.name != CUTOVER_KEY);
         while !keys.is_empty() {
             // A read has a size limit, and returns the keys that did not fit as `unread`.
-            let (values, unread) = match source.read(keys.clone()).await {
-                Ok(read) => read,
-                Err(error) => {
-                    let (mut changes, now) = (self.changes.lock(), Instant::now());
-                    keys.into_iter().for_each(|key| changes.add(key, now));
-                    return Err(error);
-                }
-            };
-            keys = unread;
-            self.write(values, compare).await;
+            let batch = source.read(keys.clone()).await.inspect_err(|_| self.queue(keys))?;
+            keys = batch.unread;
+            if let Some((_, redirect)) = batch.redirected.first() {
+                self.failure = Some(format!(
+                    "hash slot {} of the source is moving, and its keys cannot be read. Grant the user +asking, or finish the resharding",
+                    redirect.slot
+                ));
+            }
+            self.queue(batch.redirected.into_iter().map(|(key, _)| key));
+            self.write(batch.found, compare).await;
         }
         Ok(())
+    }
+
+    /// Queues keys to be copied.
+    fn queue(&self, keys: impl IntoIterator<Item = Key>) {
+        let mut changes = self.changes.lock();
+        let now = Instant::now();
+        keys.into_iter().for_each(|key| changes.add(key, now));
     }
 
     async fn write(&mut self, values: Vec<(Key, SourceValue)>, compare: bool) {
@@ -327,9 +395,9 @@ impl Copier {
                 }
                 SyncOutcome::Refused(why) => self.skipped.insert(key, &why),
                 SyncOutcome::Failed(why) => {
-                    self.failure = Some(why);
+                    self.failure = Some(cluster_failure(why));
                     self.found_difference = true;
-                    self.changes.lock().add(key, Instant::now());
+                    self.queue([key]);
                 }
             }
         }
@@ -354,56 +422,75 @@ impl Copier {
         (!is_expiring).then(|| SourceValue::Unsupported(String::from("it still differs after being copied")))
     }
 
-    /// Checks whether an administrator has requested the cutover. With `once`, the cutover counts as requested from the start.
-    async fn poll_cutover(&mut self, source: &mut Source) -> Result<(), SourceError> {
-        if self.cutover_offsets.is_none()
-            && (self.once || self.cutover_checked_at.elapsed() >= CUTOVER_POLL_INTERVAL)
-        {
-            self.cutover_checked_at = Instant::now();
+    /// Takes the next steps of the cutover that are possible. With `once`, the cutover counts as requested from the start.
+    async fn advance_cutover(&mut self, source: &mut Source) -> Result<(), SourceError> {
+        if !self.is_cutover_requested() && Instant::now() >= self.next_cutover_poll {
+            self.next_cutover_poll = Instant::now() + CUTOVER_POLL_INTERVAL;
             if self.once || source.is_cutover_requested().await? {
-                self.cutover_offsets = Some(source.offsets().await?);
-                self.libraries.invalidate();
-                // Without a replication stream, some changes are found only by a full comparison.
-                self.needs_another_pass |= !source.reports_all_changes();
+                self.start_cutover(source).await?;
             }
+        }
+        if self.cutover == Cutover::Requested && self.pass.is_none() && self.next_comparison.is_none() {
+            self.cutover = Cutover::Final(source.final_offsets().await?);
+            self.libraries.invalidate();
+        }
+        Ok(())
+    }
+
+    async fn start_cutover(&mut self, source: &mut Source) -> Result<(), SourceError> {
+        if source.has_replica() {
+            let message = "waiting until the source, which is a replica, has caught up with its primary";
+            self.progress.update(|report| report.message = message.to_owned());
+            source.catch_up().await?;
+        }
+        self.cutover = Cutover::Requested;
+        if let Some(why) = source.topology.missing_proof() {
+            self.next_comparison = Some(why.to_owned());
         }
         Ok(())
     }
 
     /// Updates the progress report.
-    fn report_progress(&self) {
+    fn report_progress(&self, source: &Source) {
         let skipped = self.skipped.summary(&self.libraries.skipped());
         let changes = self.changes.lock();
         let age = changes.age(Instant::now());
         let backlog = format!("{} changes pending, the oldest for {age:.1?}", changes.len());
-        let activity = match &self.pass {
-            _ if self.failure.is_some() => {
-                format!("the cluster does not accept all keys: {}", self.failure.as_deref().unwrap_or_default())
-            }
-            Some(Pass::Source { compare: false, .. }) => String::from("copying"),
-            Some(_) => String::from("comparing all keys"),
-            None if self.cutover_offsets.is_some() => {
+        drop(changes);
+        let activity = match (&self.failure, &self.pass) {
+            (Some(failure), _) => failure.clone(),
+            (_, Some(Pass::Source { compare: false, .. })) => String::from("copying"),
+            (_, Some(_)) => format!("comparing all keys, because {}", self.pass_reason),
+            _ if self.is_cutover_requested() => {
                 format!("finishing; {} keys left to compare", self.unverified.len())
             }
-            None if age > LAG_THRESHOLD => {
+            _ if age > LAG_THRESHOLD => {
                 String::from("all keys were compared, but they change faster than they are copied")
             }
-            None if !skipped.is_empty() && !self.may_skip => String::from(
+            _ if !skipped.is_empty() && !self.may_skip => String::from(
                 "a cutover would fail. Correct or delete the skipped keys at the source, or accept their loss with --allow-skipped-keys (on Kubernetes, spec.restore.allowSkippedKeys)",
             ),
-            None => format!(
-                "{}. To switch, stop the applications, and then SET {CUTOVER_KEY} 1 EX 3600 at the source",
-                equality(&skipped)
-            ),
+            _ => format!("{}. {}", equality(&skipped), cutover_instructions(source)),
         };
-        drop(changes);
         self.progress.update(|report| {
-            (report.message, report.skipped) = (format!("{activity}; {backlog}"), skipped);
+            report.message = format!("{activity}; {backlog}");
+            report.skipped = skipped;
             if self.pass.is_some() {
                 report.keys = self.scanned_keys;
             }
         });
     }
+}
+
+fn cluster_failure(why: String) -> String {
+    format!("the cluster does not accept all keys: {why}")
+}
+
+fn cutover_instructions(source: &Source) -> String {
+    let key = format!("SET {CUTOVER_KEY} 1 EX 3600");
+    let commands =
+        if source.is_subscribed() { format!("{key}, or PUBLISH {CHANNEL} {CUTOVER_MESSAGE},") } else { key };
+    format!("To switch, stop the applications, and then {commands} at the source")
 }
 
 /// Describes a cluster that has received all changes.

@@ -5,26 +5,35 @@
 //! operation is complete.
 
 mod changes;
+mod config;
 mod copier;
+mod cutover;
+mod identity;
 mod key_queue;
 mod libraries;
 mod link;
+mod server;
 mod skipped_keys;
+mod slots;
 mod source;
 mod target;
+mod tls;
+mod topology;
+mod values;
 
 use annulus_backup::{Error, Phase, Progress, RestoreMarker, read_marker, write_marker};
 use annulus_redis::dataset;
 use annulus_redis::store::KeyValue;
-use changes::ChangeQueue;
+pub use config::SourceConfig;
 use copier::{Copier, QUEUE_BYTES_MAX, equality};
 use key_queue::KeyQueue;
-pub use link::SourceConfig;
 use link::SourceError;
 use parking_lot::Mutex;
-use source::{ResumeState, Source};
+use server::Feeds;
+use source::Source;
 use std::sync::Arc;
 use std::time::Duration;
+use topology::ResumeState;
 
 /// Delay before reconnecting to the source.
 const RECONNECT_DELAY: Duration = Duration::from_secs(1);
@@ -51,7 +60,7 @@ pub struct Options {
 /// Migrates the source's data into a cluster, until cutover.
 ///
 /// # Errors
-/// Fails with [`Error`] if the cluster contains other data or is unavailable, if the source refuses the first connection, or if
+/// Fails with [`Error`] if the cluster contains other data or is unavailable, if the source refuses the first attempt, or if
 /// keys are skipped at cutover without permission.
 pub async fn copy(
     source_config: &SourceConfig,
@@ -67,9 +76,10 @@ pub async fn copy(
     };
     let changes = Arc::new(Mutex::new(KeyQueue::new(QUEUE_BYTES_MAX)));
     let mut copier = Copier::new(store.clone(), changes.clone(), progress.clone(), is_empty, once);
-    (copier.may_shrink, copier.may_skip) = (may_shrink, allow_skipped_keys);
+    copier.may_shrink = may_shrink;
+    copier.may_skip = allow_skipped_keys;
     tokio::select! {
-        copied = run(source_config, &changes, copier, is_resumed, progress) => copied?,
+        copied = run(Feeds::new(source_config.clone(), changes), copier, is_resumed, progress) => copied?,
         () = log_progress(progress) => {}
     }
     marker.skipped = progress.report().skipped;
@@ -133,43 +143,51 @@ async fn prepare(
 }
 
 /// Runs the copier, and reconnects whenever the connection to the source fails.
-async fn run(
-    source_config: &SourceConfig,
-    changes: &ChangeQueue,
-    mut copier: Copier,
-    is_resumed: bool,
-    progress: &Progress,
-) -> Result<(), Error> {
-    let (mut resume_state, mut has_connected) = (ResumeState::default(), false);
+async fn run(feeds: Feeds, mut copier: Copier, is_resumed: bool, progress: &Progress) -> Result<(), Error> {
+    let mut resume_state = ResumeState::default();
+    let mut has_connected = false;
     progress.update(|report| report.phase = Phase::Running);
     loop {
-        let failure = match Source::open(source_config, changes, &resume_state).await {
-            Ok((mut source, missed_nothing)) => {
-                if !has_connected && source.is_standalone() {
-                    progress.note(STANDALONE_WARNING.to_owned());
-                }
-                (resume_state, has_connected) = (source.resume_state(), true);
-                match copier.run(&mut source, !missed_nothing).await {
-                    Ok(()) => return Ok(()),
-                    Err(error) => error,
-                }
+        // A refusal of something that has worked before is not fatal, because the source is probably being reconfigured.
+        let (failure, has_worked_before) = match Source::open(feeds.clone(), &resume_state).await {
+            Ok(mut source) => {
+                has_connected = true;
+                update_notes(&source, progress);
+                let Err(error) = copier.run(&mut source).await else { return Ok(()) };
+                resume_state = source.topology.resume_state();
+                (error, copier.has_read_all_keys)
             }
-            Err(error) => error,
+            Err(error @ SourceError::Transient(_)) if !has_connected => {
+                (link::check_scheme(&feeds.config).await.err().unwrap_or(error), has_connected)
+            }
+            Err(error) => (error, has_connected),
         };
         match failure {
-            // A refusal is fatal only before the first successful connection. Later, the source is probably being reconfigured.
-            SourceError::Refused(why) if !has_connected => {
-                let why = format!("the source refused a request: {why}");
+            SourceError::Refused(why) if !has_worked_before => {
+                let why = format!("cannot read the source: {why}");
                 // `Cluster` is a transient error, and `Invalid` is permanent. If the migration is resumed, the password may have
                 // changed since the earlier attempt. That is transient, because a restarted process reads the new password.
                 return Err(if is_resumed { Error::Cluster(why) } else { Error::Invalid(why) });
             }
             error => {
-                tracing::warn!(%error, "lost the connection to the source; retrying");
-                progress.update(|report| report.message = format!("lost the connection to the source: {error}"));
+                let state = if has_connected { "lost the connection to" } else { "cannot connect to" };
+                tracing::warn!(%error, "{state} the source; retrying");
+                progress.update(|report| report.message = format!("{state} the source: {error}"));
             }
         }
         tokio::time::sleep(RECONNECT_DELAY).await;
+    }
+}
+
+/// Reports what the user must know about a source before the cutover.
+fn update_notes(source: &Source, progress: &Progress) {
+    let comparison =
+        source.topology.missing_proof().map(|why| format!("the cutover compares all keys, because {why}"));
+    let standalone = source.topology.is_standalone().then(|| STANDALONE_WARNING.to_owned());
+    let notes: Vec<String> = comparison.into_iter().chain(standalone).collect();
+    if notes != progress.report().notes {
+        progress.update(|report| report.notes.clear());
+        notes.into_iter().for_each(|note| progress.note(note));
     }
 }
 

@@ -1,35 +1,48 @@
 //! A connection to a server of the *source*: the Redis deployment from which data is migrated. A connection carries either requests
 //! and replies, or the replication stream. The commands in that stream are parsed like replies.
 
+use super::config::{Address, SourceConfig};
+use super::tls::{self, Tls};
 use annulus_redis::protocol::encode_request;
-use anyhow::Context;
 use bytes::Bytes;
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
-use rustls::{ClientConfig, RootCertStore};
 use socket2::{SockRef, TcpKeepalive};
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
-use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWriteExt, BufReader, ReadHalf, WriteHalf, split};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
-use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tokio_util::either::Either;
 
-/// Timeout for establishing a connection.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for one reply. `DUMP` of a collection of several gigabytes takes many seconds.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(120);
 /// A server is considered down if its host has not responded for this long.
 const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Timeout for finding out whether a server uses TLS.
+const SCHEME_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout for the next message or replicated command. A server sends a ping, or answers ours, every ten seconds.
+const FEED_TIMEOUT: Duration = Duration::from_secs(60);
+const PING_INTERVAL: Duration = Duration::from_secs(10);
+/// Maximum length of a string in a message or replicated command. A longer string is read as empty: only keys matter there, and
+/// Annulus cannot store such a key.
+pub const FEED_STRING_BYTES_MAX: u64 = 64 << 10;
 /// Maximum length of a line in a reply, in bytes.
 const LINE_BYTES_MAX: u64 = 64 << 10;
-/// Prefixes of the error replies that a retry would get too.
-const PERMANENT_ERROR_PREFIXES: [&str; 6] =
-    ["NOPERM", "NOAUTH", "WRONGPASS", "ERR AUTH", "ERR invalid password", "ERR unknown command"];
+/// Prefixes of the error replies that a retry would get too, each with its remedy.
+const PERMANENT_ERRORS: [(&str, &str); 9] = [
+    ("NOPERM", "grant the user the permissions that the manual lists"),
+    ("NOAUTH", "set REDIS_PASSWORD"),
+    ("WRONGPASS", "correct REDIS_USERNAME and REDIS_PASSWORD"),
+    ("ERR invalid password", "correct REDIS_PASSWORD"),
+    ("ERR AUTH", "set REDIS_USERNAME, or unset REDIS_PASSWORD"),
+    ("ERR Client sent AUTH", "unset REDIS_PASSWORD"),
+    ("ERR wrong number of arguments for 'auth'", "unset REDIS_USERNAME, because Redis 5 has no users"),
+    ("DENIED", "set a password on the source"),
+    ("ERR unknown command", "enable this command on the source, or import an RDB file instead"),
+];
+/// The prefix of the reply to any request on a connection that the server has no room for.
+const TOO_MANY_CLIENTS: &str = "ERR max number of clients";
 
 /// Error from a request to the source.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -40,22 +53,6 @@ pub enum SourceError {
     /// The source is unreachable, or has returned a transient error.
     #[error("{0}")]
     Transient(String),
-}
-
-/// The address of a server.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Address {
-    pub host: String,
-    pub port: u16,
-}
-
-/// The settings for connecting to the source's servers.
-pub struct SourceConfig {
-    /// The server that is contacted first.
-    pub address: Address,
-    /// The arguments of `AUTH`: an optional user name, and the password. Empty if there is no password.
-    login: Vec<String>,
-    tls: Option<Arc<ClientConfig>>,
 }
 
 /// A reply, or a command in the replication stream.
@@ -83,7 +80,7 @@ pub struct Requests {
 pub struct Incoming<R> {
     reader: BufReader<R>,
     /// Number of bytes read so far.
-    pub bytes: u64,
+    bytes: u64,
 }
 
 /// A connection, with or without TLS.
@@ -91,6 +88,7 @@ type Stream = Either<TcpStream, TlsStream<TcpStream>>;
 
 /// An authenticated connection.
 pub struct Link {
+    address: Address,
     incoming: Incoming<ReadHalf<Stream>>,
     writer: WriteHalf<Stream>,
 }
@@ -98,92 +96,26 @@ pub struct Link {
 /// The write half of a connection whose read half is used separately.
 pub struct Outgoing(WriteHalf<Stream>);
 
-impl SourceConfig {
-    /// Parses `redis://USER:PASSWORD@HOST:PORT` or `rediss://…`. Certificates, and any credentials that the URL omits, come from
-    /// the environment.
-    pub fn parse(url: &str, environment: &BTreeMap<String, String>) -> anyhow::Result<Self> {
-        let uri: http::Uri = url.parse().context("the URL is invalid")?;
-        let authority = uri.authority().context("the URL has no host")?.as_str();
-        let (user, password) = match authority.rsplit_once('@') {
-            Some((login, _)) => login.split_once(':').unwrap_or((login, "")),
-            None => ("", ""),
+impl SourceError {
+    /// Classifies the failure of a connection.
+    fn from_io(address: &Address, error: &io::Error) -> Self {
+        let remedy = match tls_error(error) {
+            Some(cause) => tls::remedy(cause),
+            None if error.kind() == ErrorKind::InvalidData => Some("check the port, and use rediss:// for TLS"),
+            None => None,
         };
-        let from_url_or_env = |text: &str, variable: &str| {
-            let decoded = Some(percent_decode(text)).filter(|text| !text.is_empty());
-            decoded.or_else(|| environment.get(variable).cloned()).filter(|text| !text.is_empty())
-        };
-        let (user, password) =
-            (from_url_or_env(user, "REDIS_USERNAME"), from_url_or_env(password, "REDIS_PASSWORD"));
-        let login = password.map(|password| user.into_iter().chain([password]).collect());
-        let host = uri.host().unwrap_or_default().trim_start_matches('[').trim_end_matches(']').to_owned();
-        anyhow::ensure!(!host.is_empty(), "the URL has no host");
-        anyhow::ensure!(uri.path().len() < 2, "the URL specifies a database, but all databases are copied");
-        let tls = match uri.scheme_str() {
-            Some("redis") => None,
-            Some("rediss") => Some(Arc::new(tls_config(environment)?)),
-            _ => anyhow::bail!("the URL must start with redis:// or rediss://"),
-        };
-        // `port_u16` also returns `None` for an invalid port. Do not send the password to the default port instead.
-        let has_no_port = authority.rsplit('@').next() == uri.host();
-        let port = uri.port_u16().or(has_no_port.then_some(6379)).context("the URL has an invalid port")?;
-        let address = Address { host, port };
-        Ok(Self { address, login: login.unwrap_or_default(), tls })
-    }
-}
-
-/// Returns a TLS configuration that trusts the public CAs and those in `REDIS_CA`. `REDIS_CERT` and `REDIS_KEY` set an optional
-/// client certificate.
-fn tls_config(environment: &BTreeMap<String, String>) -> anyhow::Result<ClientConfig> {
-    let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(annulus_backup::PUBLIC_ROOT_CERTIFICATES.iter().cloned());
-    let certificates = |variable: &str| {
-        let text = environment.get(variable).map_or("", String::as_str);
-        let read: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text.as_bytes()).collect();
-        read.with_context(|| format!("{variable} cannot be read"))
-    };
-    for authority in certificates("REDIS_CA")? {
-        roots.add(authority).context("REDIS_CA has a certificate that cannot be used")?;
-    }
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
-    let builder = builder.with_root_certificates(roots);
-    let Some(key) = environment.get("REDIS_KEY") else {
-        anyhow::ensure!(certificates("REDIS_CERT")?.is_empty(), "REDIS_CERT is set, but REDIS_KEY is not");
-        return Ok(builder.with_no_client_auth());
-    };
-    let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).context("REDIS_KEY cannot be read")?;
-    builder
-        .with_client_auth_cert(certificates("REDIS_CERT")?, key)
-        .context("REDIS_CERT and REDIS_KEY are not a valid pair")
-}
-
-/// Percent-decodes a component of a URL.
-fn percent_decode(text: &str) -> String {
-    let mut parts = text.split('%');
-    let mut bytes = parts.next().unwrap_or_default().as_bytes().to_vec();
-    for part in parts {
-        match part.get(..2).and_then(|digits| u8::from_str_radix(digits, 16).ok()) {
-            Some(byte) => {
-                bytes.push(byte);
-                bytes.extend(&part.as_bytes()[2..]);
-            }
-            None => bytes.extend([b"%", part.as_bytes()].concat()),
+        match remedy {
+            Some(remedy) => Self::Refused(format!("{address}: {error}; {remedy}")),
+            None => Self::Transient(format!("{address}: {error}")),
         }
     }
-    String::from_utf8_lossy(&bytes).into_owned()
-}
 
-impl std::fmt::Display for Address {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}:{}", self.host, self.port)
-    }
-}
-
-impl SourceError {
-    /// Treats any `ERR` reply, which `Link` reports as transient, as a permanent refusal.
+    /// Treats an `ERR` reply, which `Link` reports as transient, as a permanent refusal of the request.
     pub fn into_refusal(self) -> Self {
         match self {
-            Self::Transient(why) if why.starts_with("ERR") => Self::Refused(why),
+            Self::Transient(why) if why.starts_with("ERR") && !why.starts_with(TOO_MANY_CLIENTS) => {
+                Self::Refused(why)
+            }
             error => error,
         }
     }
@@ -200,13 +132,11 @@ impl Requests {
 impl Reply {
     /// Converts an error reply to a `SourceError`. Returns any other reply unchanged.
     pub fn into_result(self) -> Result<Self, SourceError> {
-        match self {
-            Self::Error(error) if PERMANENT_ERROR_PREFIXES.iter().any(|prefix| error.starts_with(prefix)) => {
-                Err(SourceError::Refused(error))
-            }
-            Self::Error(error) => Err(SourceError::Transient(error)),
-            reply => Ok(reply),
-        }
+        let Self::Error(error) = self else { return Ok(self) };
+        Err(match PERMANENT_ERRORS.iter().find(|(prefix, _)| error.starts_with(prefix)) {
+            Some((_, remedy)) => SourceError::Refused(format!("{}; {remedy}", error.trim_end_matches(['.', ' ']))),
+            None => SourceError::Transient(error),
+        })
     }
 
     /// Returns a bulk string, simple string or integer as text.
@@ -217,6 +147,12 @@ impl Reply {
             Self::Number(number) => number.to_string(),
             _ => String::new(),
         }
+    }
+
+    /// Returns the elements of an array of bulk strings. Any other element is returned as an empty string.
+    fn into_strings(self) -> Vec<Bytes> {
+        let string = |reply| if let Self::String(string) = reply { string } else { Bytes::new() };
+        self.elements().into_iter().map(string).collect()
     }
 
     /// Returns the elements of an array.
@@ -264,6 +200,18 @@ impl<R: AsyncRead + Send + Unpin> Incoming<R> {
         })
     }
 
+    /// Passes the words of each message or replicated command to `handle`, with its size in bytes, until the connection fails.
+    pub async fn for_each(mut self, mut handle: impl FnMut(Vec<Bytes>, u64)) -> io::Error {
+        loop {
+            let bytes_before = self.bytes;
+            match timeout(FEED_TIMEOUT, self.next(FEED_STRING_BYTES_MAX)).await {
+                Ok(Ok(reply)) => handle(reply.into_strings(), self.bytes - bytes_before),
+                Ok(Err(error)) => return error,
+                Err(_) => return ErrorKind::TimedOut.into(),
+            }
+        }
+    }
+
     async fn read_bulk_string(&mut self, length: u64, bytes_max: u64) -> io::Result<Bytes> {
         let mut string = Vec::new();
         let mut body = (&mut self.reader).take(length);
@@ -279,31 +227,21 @@ impl<R: AsyncRead + Send + Unpin> Incoming<R> {
 }
 
 impl Link {
-    /// Connects and authenticates.
+    /// Connects and authenticates. The caller must limit the time.
     pub async fn open(config: &SourceConfig, address: &Address) -> Result<Self, SourceError> {
-        let transient = |error: String| SourceError::Transient(format!("{address}: {error}"));
-        let connecting = async {
-            let stream = TcpStream::connect((address.host.as_str(), address.port)).await?;
-            stream.set_nodelay(true)?;
-            let keepalive =
-                TcpKeepalive::new().with_time(UNRESPONSIVE_TIMEOUT / 3).with_interval(UNRESPONSIVE_TIMEOUT / 3);
-            SockRef::from(&stream).set_tcp_keepalive(&keepalive)?;
-            #[cfg(target_os = "linux")]
-            SockRef::from(&stream).set_tcp_user_timeout(Some(UNRESPONSIVE_TIMEOUT))?;
-            let Some(tls) = config.tls.clone() else { return Ok(Either::Left(stream)) };
-            let name = ServerName::try_from(address.host.clone()).map_err(io::Error::other)?;
-            Ok(Either::Right(TlsConnector::from(tls).connect(name, stream).await?))
-        };
-        let connected: io::Result<Stream> = timeout(CONNECT_TIMEOUT, connecting)
-            .await
-            .unwrap_or_else(|_| Err(io::Error::new(ErrorKind::TimedOut, "no response")));
-        let (reader, writer) = split(connected.map_err(|error| transient(error.to_string()))?);
-        let mut link = Self { incoming: Incoming::new(reader), writer };
+        let stream = connect(config, address).await.map_err(|error| SourceError::from_io(address, &error))?;
+        let (reader, writer) = split(stream);
+        let mut link = Self { address: address.clone(), incoming: Incoming::new(reader), writer };
         if !config.login.is_empty() {
             let words = std::iter::once("AUTH").chain(config.login.iter().map(String::as_str));
             link.request(&words.map(str::as_bytes).collect::<Vec<_>>()).await?;
         }
         Ok(link)
+    }
+
+    /// Returns the address to which the connection was opened.
+    pub fn address(&self) -> &Address {
+        &self.address
     }
 
     /// Sends a request and returns its reply. An error reply becomes a `SourceError`.
@@ -316,17 +254,31 @@ impl Link {
 
     /// Sends a pipeline of requests, and returns their replies.
     pub async fn request_all(&mut self, requests: &Requests) -> Result<Vec<Reply>, SourceError> {
-        let transient =
-            |error: io::Error| SourceError::Transient(format!("the connection to the source has failed: {error}"));
-        self.writer.write_all(&requests.bytes).await.map_err(transient)?;
-        self.writer.flush().await.map_err(transient)?;
+        if let Err(error) = send(&mut self.writer, requests).await {
+            // The server may have said why it closed the connection, for example in a TLS alert.
+            self.receive().await?.into_result()?;
+            return Err(SourceError::from_io(&self.address, &error));
+        }
         let mut replies = Vec::with_capacity(requests.count);
         for _ in 0..requests.count {
-            let reply = timeout(REPLY_TIMEOUT, self.incoming.next(u64::MAX)).await;
-            let reply = reply.unwrap_or_else(|_| Err(io::Error::new(ErrorKind::TimedOut, "no response")));
-            replies.push(reply.map_err(transient)?);
+            replies.push(self.receive().await?);
         }
         Ok(replies)
+    }
+
+    async fn receive(&mut self) -> Result<Reply, SourceError> {
+        let reply = timeout(REPLY_TIMEOUT, self.incoming.next(u64::MAX)).await;
+        let reply = reply.unwrap_or_else(|_| Err(io::Error::new(ErrorKind::TimedOut, "no response")));
+        reply.map_err(|error| SourceError::from_io(&self.address, &error))
+    }
+
+    /// Passes the messages of a subscribed connection to `handle`, as [`Incoming::for_each`] does.
+    pub async fn receive_messages(self, handle: impl FnMut(Vec<Bytes>, u64)) -> io::Error {
+        let (incoming, outgoing) = self.split();
+        tokio::select! {
+            error = outgoing.repeat(&[b"PING"], PING_INTERVAL) => error,
+            error = incoming.for_each(handle) => error,
+        }
     }
 
     /// Splits the connection into its read and write halves.
@@ -342,14 +294,59 @@ impl Outgoing {
         request.add(words);
         loop {
             tokio::time::sleep(interval).await;
-            if let Err(error) = self.0.write_all(&request.bytes).await {
-                return error;
-            }
-            if let Err(error) = self.0.flush().await {
+            if let Err(error) = send(&mut self.0, &request).await {
                 return error;
             }
         }
     }
+}
+
+/// Fails if the configured server responds to the scheme that the URL does not have. With the wrong scheme, a server closes the
+/// connection or stays silent, which looks like an outage. This check sends no credentials.
+pub async fn check_scheme(config: &SourceConfig) -> Result<(), SourceError> {
+    let address = &config.address;
+    let mut other = SourceConfig { address: address.clone(), login: Vec::new(), tls: None };
+    let remedy = async {
+        if config.tls.is_some() {
+            let mut requests = Requests::default();
+            requests.add(&[b"PING"]);
+            Link::open(&other, address).await.ok()?.request_all(&requests).await.ok()?;
+            return Some("does not use TLS; start the URL with redis://");
+        }
+        other.tls = Some(Tls::new(&address.host, &BTreeMap::new()).ok()?);
+        let has_certificate = match connect(&other, address).await {
+            Ok(_) => true,
+            Err(error) => matches!(tls_error(&error), Some(rustls::Error::InvalidCertificate(_))),
+        };
+        has_certificate.then_some("requires TLS; start the URL with rediss://")
+    };
+    match timeout(SCHEME_CHECK_TIMEOUT, remedy).await {
+        Ok(Some(remedy)) => Err(SourceError::Refused(format!("{address} {remedy}"))),
+        _ => Ok(()),
+    }
+}
+
+fn tls_error(error: &io::Error) -> Option<&rustls::Error> {
+    error.get_ref()?.downcast_ref()
+}
+
+async fn connect(config: &SourceConfig, address: &Address) -> io::Result<Stream> {
+    let stream = TcpStream::connect((address.host.as_str(), address.port)).await?;
+    stream.set_nodelay(true)?;
+    let keepalive =
+        TcpKeepalive::new().with_time(UNRESPONSIVE_TIMEOUT / 3).with_interval(UNRESPONSIVE_TIMEOUT / 3);
+    SockRef::from(&stream).set_tcp_keepalive(&keepalive)?;
+    #[cfg(target_os = "linux")]
+    SockRef::from(&stream).set_tcp_user_timeout(Some(UNRESPONSIVE_TIMEOUT))?;
+    Ok(match &config.tls {
+        Some(tls) => Either::Right(tls.connect(&address.host, stream).await?),
+        None => Either::Left(stream),
+    })
+}
+
+async fn send(writer: &mut WriteHalf<Stream>, requests: &Requests) -> io::Result<()> {
+    writer.write_all(&requests.bytes).await?;
+    writer.flush().await
 }
 
 #[cfg(test)]
@@ -380,24 +377,5 @@ mod tests {
         );
         assert!(Incoming::new(&b"PING\r\n"[..]).next(string_bytes_max).await.is_err());
         Ok(())
-    }
-
-    #[test]
-    fn address_comes_from_the_url_and_missing_credentials_from_the_environment() {
-        let environment = |password: &str| BTreeMap::from([(String::from("REDIS_PASSWORD"), password.to_owned())]);
-        let read = |url: &str| {
-            let config = SourceConfig::parse(url, &environment("secret")).map_err(|error| error.to_string())?;
-            Ok::<_, String>(format!("{} {}", config.address, config.login.join(" ")))
-        };
-        assert_eq!(read("redis://old").as_deref(), Ok("old:6379 secret"));
-        assert_eq!(read("redis://me@old:7000/").as_deref(), Ok("old:7000 me secret"));
-        assert_eq!(read("redis://me:p%40ss@[::1]:7000").as_deref(), Ok("::1:7000 me p@ss"));
-        for url in ["redis://old:70000", "redis://old:638o", "redis://old:old"] {
-            assert!(read(url).is_err(), "{url}");
-        }
-        assert_eq!(read("redis://[::1]").as_deref(), Ok("::1:6379 secret"));
-        assert!(read("http://old").is_err_and(|error| error.contains("redis://")));
-        assert!(read("redis://old/3").is_err_and(|error| error.contains("all databases")));
-        assert!(SourceConfig::parse("redis://old", &BTreeMap::new()).is_ok_and(|config| config.login.is_empty()));
     }
 }

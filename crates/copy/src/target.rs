@@ -1,6 +1,6 @@
 //! Writes, compares and deletes keys during a migration from Redis (the *source*) to Annulus (the *cluster*).
 
-use super::source::SourceValue;
+use super::values::SourceValue;
 use annulus_redis::dataset::{self, Key, PutError};
 use annulus_redis::rdb::{Item, Value};
 use annulus_redis::store::KeyValue;

@@ -14,12 +14,12 @@ const MAY_REPLACE_VARIABLE: &str = "ANNULUS_RESTORE_ANEW";
 #[derive(clap::Args)]
 pub struct Arguments {
     /// The source: redis://HOST:PORT, or rediss://HOST:PORT for TLS. For a Redis Cluster, specify any node. Credentials are read
-    /// from the environment: REDIS_PASSWORD, optionally REDIS_USERNAME, and for TLS, REDIS_CA, REDIS_CERT and REDIS_KEY in PEM
-    /// format.
+    /// from the environment: REDIS_PASSWORD, optionally REDIS_USERNAME, and for TLS, REDIS_CA, REDIS_SERVER_CERT, REDIS_CERT and
+    /// REDIS_KEY in PEM format, and REDIS_SERVER_NAME.
     #[arg(long, value_name = "URL")]
     from: String,
     /// Exit as soon as all keys are copied and verified, even if clients are still writing to the source. By default, the command
-    /// runs until the key annulus:switch is set on the source.
+    /// runs until the source receives SET annulus:switch 1, or PUBLISH annulus:copy switch.
     #[arg(long)]
     once: bool,
     /// Copy into a cluster that has already completed a migration, or that contains other keys. Keys that the source does not
@@ -36,7 +36,7 @@ pub struct Arguments {
     guest: GuestArguments,
 }
 
-/// Runs the migration until cutover (the key `annulus:switch` is set on the source), or with `--once` until all keys are verified.
+/// Runs the migration until an administrator requests the cutover, or with `--once` until all keys are verified.
 pub async fn run(arguments: Arguments) -> Result<(), Error> {
     let Arguments { from, once, overwrite, allow_skipped_keys, value_bytes_max, guest } = arguments;
     guest

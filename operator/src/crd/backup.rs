@@ -78,7 +78,7 @@ pub struct Restore {
     /// Source of the data: a backup directory, its `latest` alias, a single backup (`s3://BUCKET/PREFIX/NAME`), or a Redis
     /// `dump.rdb`, with the same URL schemes as `spec.backup.to`. It can also be a running Redis server: `redis://HOST:PORT`, or
     /// `rediss://HOST:PORT` for TLS. Annulus copies the server's data, and then keeps copying its changes. To finish the
-    /// migration, set the key `annulus:switch` on the Redis server.
+    /// migration, send the Redis server `SET annulus:switch 1`, or `PUBLISH annulus:copy switch`.
     #[schemars(length(min = 1, max = 1024))]
     #[x_kube(
         validation = Rule::new("self.matches('^((s3|gs|az)://[A-Za-z0-9][-._A-Za-z0-9]+|pvc://[a-z0-9]([-.a-z0-9]*[a-z0-9])?)(/[^ ?#]*)?$|^rediss?://([^ :/?#@]+@)?[^ :/?#@]+(:[0-9]+)?$') && !(self + '/').contains('/../')")

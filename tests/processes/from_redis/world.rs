@@ -1,10 +1,10 @@
 //! Helpers for the tests that migrate data from a Redis server (the *source*) to an Annulus ring (the *target*): clients that
 //! modify the source, the process that copies the data, and a comparison of source and target.
 
-use annulus_tests::kvc::sibling_binary;
 use annulus_tests::redis_server::RedisServer;
-use annulus_tests::ring::Ring;
+use annulus_tests::ring::{Ring, node_binary, signal};
 use anyhow::{Context, bail, ensure};
+use nix::sys::signal::Signal;
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use redis::{Connection, Pipeline, Value, cmd, pipe};
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,8 +17,10 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// Timeout for every wait.
+/// Timeout for a copy to reach a phase.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(600);
+/// Timeout for waits that do not depend on the number of keys.
+const SHORT_WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 /// Keys with at most this TTL are left out of comparisons. [`Clients`] use only TTLs that are shorter, or much longer.
 const SHORT_TTL_MS_MAX: i64 = 60_000;
 /// A node's peer port is its RESP port plus this offset.
@@ -166,22 +168,44 @@ impl Probe {
 pub struct CopyProcess {
     process: Child,
     http_port: u16,
+    /// The file to which the process writes its final report.
+    result: tempfile::TempPath,
+}
+
+/// How a copy has ended.
+#[derive(Debug)]
+pub struct Outcome {
+    pub code: Option<i32>,
+    pub message: String,
 }
 
 impl CopyProcess {
     pub fn start(from: &str, ring: &Ring, flags: &[&str]) -> anyhow::Result<Self> {
+        Self::start_with_env(from, ring, flags, &[])
+    }
+
+    pub fn start_with_env(
+        from: &str,
+        ring: &Ring,
+        flags: &[&str],
+        variables: &[(&str, &str)],
+    ) -> anyhow::Result<Self> {
+        let result = tempfile::NamedTempFile::new()?.into_temp_path();
         let settings: serde_json::Value =
             serde_json::from_slice(&std::fs::read(ring.dir.path().join("settings.json"))?)?;
         let cluster = settings["cluster"].as_str().context("no cluster")?;
         let http_port = TcpListener::bind("127.0.0.1:0")?.local_addr()?.port();
-        let process = Command::new(sibling_binary("annulus-node")?)
+        let process = Command::new(node_binary()?)
             .args(["copy", "--from", from, "--cluster", cluster, "--http", &format!("127.0.0.1:{http_port}")])
             .arg("--peer-tls")
             .arg(ring.dir.path().join("tls"))
             .args((0..2).map(|node| format!("--node=127.0.0.1:{}", ring.resp_port + PEER_PORT_OFFSET + node)))
+            .arg("--result")
+            .arg(&result)
             .args(flags)
+            .envs(variables.iter().copied())
             .spawn()?;
-        Ok(Self { process, http_port })
+        Ok(Self { process, http_port, result })
     }
 
     /// Returns the progress report, or `None` if the process is not listening yet.
@@ -216,6 +240,29 @@ impl CopyProcess {
         Ok(())
     }
 
+    pub fn signal(&self, kind: Signal) -> anyhow::Result<()> {
+        signal(i32::try_from(self.process.id())?, kind)
+    }
+
+    pub fn has_exited(&mut self) -> anyhow::Result<bool> {
+        Ok(self.process.try_wait()?.is_some())
+    }
+
+    /// Waits for a copy with few keys to exit.
+    pub fn finish(mut self) -> anyhow::Result<Outcome> {
+        wait_until("the copy exits", || self.has_exited()).with_context(|| format!("{:?}", self.progress()))?;
+        let report: serde_json::Value = serde_json::from_slice(&std::fs::read(&self.result)?)?;
+        let message = report["message"].as_str().context("no message")?.to_owned();
+        Ok(Outcome { code: self.process.wait()?.code(), message })
+    }
+
+    /// Waits for a copy with few keys to succeed, and returns its last message.
+    pub fn succeed(self) -> anyhow::Result<String> {
+        let outcome = self.finish()?;
+        ensure!(outcome.code == Some(0), "the copy failed: {outcome:?}");
+        Ok(outcome.message)
+    }
+
     pub fn wait(mut self) -> anyhow::Result<ExitStatus> {
         Ok(self.process.wait()?)
     }
@@ -226,6 +273,16 @@ impl Drop for CopyProcess {
         let _ = self.process.kill();
         let _ = self.process.wait();
     }
+}
+
+/// Waits for a condition that should hold within seconds.
+pub fn wait_until(description: &str, mut holds: impl FnMut() -> anyhow::Result<bool>) -> anyhow::Result<()> {
+    let deadline = Instant::now() + SHORT_WAIT_TIMEOUT;
+    while !holds()? {
+        ensure!(Instant::now() < deadline, "timed out waiting until {description}");
+        std::thread::sleep(Duration::from_millis(20));
+    }
+    Ok(())
 }
 
 /// Ends the migration as an administrator would: setting the key `annulus:switch` on the source tells the copy process to finish.

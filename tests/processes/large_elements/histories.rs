@@ -7,7 +7,7 @@ use crate::follow::BackgroundTool;
 use crate::from_redis::CopyProcess;
 use crate::point_in_time::catch_up;
 use annulus_tests::redis_server::RedisServer;
-use annulus_tests::ring::{Ring, runs};
+use annulus_tests::ring::{Ring, seeds};
 use anyhow::{Context, Result, ensure};
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
@@ -133,13 +133,9 @@ impl History<'_> {
     }
 }
 
-fn seeds() -> impl Iterator<Item = u64> {
-    (std::env::var("ANNULUS_SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or(1)..).take(runs(1))
-}
-
 #[test]
 fn small_commands_work_in_every_state() -> Result<()> {
-    for seed in seeds() {
+    for seed in seeds(1) {
         let ring = Ring::start(&ONE_NODE)?;
         let mut server = connect(&ring, 0)?;
         KINDS.into_iter().try_for_each(|kind| History::run(&mut server, kind, seed, &QUICK).map(drop))?;
@@ -150,7 +146,7 @@ fn small_commands_work_in_every_state() -> Result<()> {
 #[test]
 #[ignore = "needs redis-server: make unit-long"]
 fn collections_survive_backup_archive_and_copy() -> Result<()> {
-    for seed in seeds() {
+    for seed in seeds(1) {
         let ring = Ring::start(&["--nodes", "3", "--partitions", "16", "--key-log"])?;
         let (directory, mut server) = (tempfile::tempdir()?, connect(&ring, 0)?);
         let [backups, archive] =

@@ -17,7 +17,7 @@ pub enum ChangedKeys {
 
 /// Commands that Annulus does not support, and that change at most the key in their first argument.
 const SINGLE_KEY_COMMANDS: &str = "expiremember expirememberat pexpirememberat vadd vrem vsetattr xidmprecord \
-                                   ardel ardelrange arinsert armset arring arseek arset";
+                                   ardel ardelrange arinsert armset arring arseek arset restore-asking";
 /// Commands that Annulus does not support, and that change no key.
 const KEYLESS_COMMANDS: &str = "replconf";
 
@@ -101,6 +101,7 @@ mod tests {
             ("JSON.SET a $ 1", "a"),
             ("JSON.MSET a $ 1 b $ 2", "a b"),
             ("TS.ADD a 1 2", "a"),
+            ("RESTORE-ASKING a 0 payload", "a"),
             // Commands that appear in a replication stream but change no key.
             ("MULTI", ""),
             ("EXEC", ""),

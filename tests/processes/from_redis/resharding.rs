@@ -1,0 +1,141 @@
+//! A copy from a Redis Cluster has the keys of every slot, wherever the slot is moving.
+
+use super::connect;
+use super::deployments::{Cluster, MANUAL_LOGIN, Move, Router, command, create_manual_user, execute, scans};
+use super::world::CopyProcess;
+use crate::backup::ONE_NODE;
+use annulus_tests::ring::Ring;
+use anyhow::{Context, Result, ensure};
+use redis::Value;
+
+/// The primary that does not own the slots of `{a}` and `{empty}`.
+const OTHER_PRIMARY: usize = 0;
+/// The primary without slots.
+const NEW_PRIMARY: usize = 2;
+
+struct Fixture {
+    cluster: Cluster,
+    router: Router,
+    ring: Ring,
+    /// Every key that has been written.
+    keys: Vec<String>,
+}
+
+impl Fixture {
+    /// Starts a cluster with 20 keys in the slot of `{a}`. Its user has the permissions of the manual, except those in `without`.
+    fn start(without: &[&str]) -> Result<Self> {
+        let cluster = Cluster::start(&[0..=99, 100..=16_383], 1)?;
+        cluster.servers.iter().try_for_each(|server| create_manual_user(server, without))?;
+        let router = Router::connect(&cluster.servers)?;
+        let mut fixture = Self { cluster, router, ring: Ring::start(&ONE_NODE)?, keys: Vec::new() };
+        (0..20).try_for_each(|number| fixture.set(&format!("{{a}}{number}"), "old"))?;
+        Ok(fixture)
+    }
+
+    fn set(&mut self, key: &str, value: &str) -> Result<()> {
+        self.keys.push(key.to_owned());
+        self.router.query(&format!("SET {key} {value}")).map(drop)
+    }
+
+    fn start_move(&self, key: &str, to: usize) -> Result<Move> {
+        self.cluster.start_move(key, to)?.context("the slot is already there")
+    }
+
+    fn start_copy(&self, flags: &[&str]) -> Result<CopyProcess> {
+        CopyProcess::start_with_env(&self.cluster.servers[0].url(), &self.ring, flags, &MANUAL_LOGIN)
+    }
+
+    fn cut_over(&mut self, copy: CopyProcess) -> Result<()> {
+        self.router.query("SET annulus:switch 1")?;
+        copy.succeed()?;
+        self.compare()
+    }
+
+    fn compare(&mut self) -> Result<()> {
+        let mut ring = connect(&self.ring)?;
+        for key in &self.keys {
+            let read = format!("GET {key}");
+            let found: Value = command(&read).query(&mut ring)?;
+            ensure!(found == self.router.query(&read)?, "{key} is {found:?}");
+        }
+        Ok(())
+    }
+}
+
+#[test]
+#[ignore = "needs redis-server: make unit-system"]
+fn key_in_an_empty_slot_that_has_moved_to_a_new_primary_is_copied() -> Result<()> {
+    let mut fixture = Fixture::start(&["+subscribe", "+asking"])?;
+    let mut copy = fixture.start_copy(&[])?;
+    copy.wait_for("all keys are equal")?;
+    fixture.cluster.finish_move(fixture.start_move("{empty}", NEW_PRIMARY)?)?;
+    fixture.set("{empty}", "new")?;
+    fixture.cut_over(copy)
+}
+
+#[test]
+#[ignore = "needs redis-server: make unit-system"]
+fn resharding_that_has_stopped_in_the_first_slot_of_a_primary_is_copied() -> Result<()> {
+    let mut fixture = Fixture::start(&[])?;
+    let moving = fixture.start_move("{a}", NEW_PRIMARY)?;
+    fixture.cluster.move_keys(&moving, 10)?;
+    fixture.start_copy(&["--once"])?.succeed()?;
+    fixture.compare()
+}
+
+/// No server that the copy knows reports anything about this key.
+#[test]
+#[ignore = "needs redis-server: make unit-system"]
+fn key_in_an_empty_slot_that_starts_to_move_during_the_copy_is_copied() -> Result<()> {
+    let mut fixture = Fixture::start(&[])?;
+    let mut copy = fixture.start_copy(&[])?;
+    copy.wait_for("all keys are equal")?;
+    fixture.start_move("{empty}", NEW_PRIMARY)?;
+    fixture.set("{empty}", "new")?;
+    fixture.cut_over(copy)
+}
+
+#[test]
+#[ignore = "needs redis-server: make unit-system"]
+fn changes_in_a_half_moved_slot_are_followed_without_a_comparison() -> Result<()> {
+    let mut fixture = Fixture::start(&[])?;
+    let moving = fixture.start_move("{a}", OTHER_PRIMARY)?;
+    fixture.cluster.move_keys(&moving, 10)?;
+    let mut copy = fixture.start_copy(&[])?;
+    copy.wait_for("all keys are equal|lost the connection")?;
+    let scans_before = scans(&fixture.cluster.servers)?;
+    fixture.cluster.move_keys(&moving, 5)?;
+    (10..30).try_for_each(|number| fixture.set(&format!("{{a}}{number}"), "new"))?;
+    (0..5).try_for_each(|number| fixture.router.query(&format!("DEL {{a}}{number}")).map(drop))?;
+    execute(&fixture.cluster.servers[NEW_PRIMARY], "PUBLISH annulus:copy switch")?;
+    copy.succeed()?;
+    ensure!(scans(&fixture.cluster.servers)? == scans_before, "the cutover has compared all keys");
+    fixture.compare()
+}
+
+/// The manual of version 0.10.0 did not list `ASKING`.
+#[test]
+#[ignore = "needs redis-server: make unit-system"]
+fn user_without_asking_waits_until_the_slot_has_moved() -> Result<()> {
+    let mut fixture = Fixture::start(&["+subscribe", "+asking"])?;
+    let moving = fixture.start_move("{a}", NEW_PRIMARY)?;
+    fixture.cluster.move_keys(&moving, 10)?;
+    let mut copy = fixture.start_copy(&["--once"])?;
+    copy.wait_for("+asking")?;
+    fixture.cluster.finish_move(moving)?;
+    copy.succeed()?;
+    fixture.compare()
+}
+
+/// Models a managed cluster, which offers neither a replication stream nor keyspace notifications.
+#[test]
+#[ignore = "needs redis-server: make unit-system"]
+fn half_moved_slot_is_copied_without_a_replication_stream() -> Result<()> {
+    let mut fixture = Fixture::start(&["+psync"])?;
+    let mut copy = fixture.start_copy(&[])?;
+    copy.wait_for("all keys are equal")?;
+    let moving = fixture.start_move("{a}", NEW_PRIMARY)?;
+    fixture.cluster.move_keys(&moving, 10)?;
+    (0..30).try_for_each(|number| fixture.set(&format!("{{a}}{number}"), "new"))?;
+    fixture.cut_over(copy)
+}
