@@ -4,7 +4,7 @@
 //! A `Link` is a connection to the source. The `control` link carries ordinary commands. A `ChangeFeed` opens a separate link to the
 //! same server, on which it receives the changes.
 
-use super::cutover::CHANNEL;
+use super::cutover::{CHANNEL, CutoverRequest};
 use super::identity::{Endpoint, ServerInfo};
 use super::key_queue::KeyQueue;
 use super::link::{FEED_STRING_BYTES_MAX, Incoming, Link, Reply, SourceError};
@@ -122,6 +122,7 @@ impl Stream {
         endpoint: &Endpoint,
         control: &mut Link,
         changes: &ChangeQueue,
+        cutover: &CutoverRequest,
         earlier_positions: &[Arc<StreamPosition>],
     ) -> Result<Self, SourceError> {
         for attempt in 1..=PSYNC_ATTEMPTS_MAX {
@@ -143,7 +144,7 @@ impl Stream {
             }
             let position = StreamPosition { replication_id, offset: offset.into(), database: database.into() };
             let position = Arc::new(position);
-            let task = tokio::spawn(replicate(link, position.clone(), changes.clone()));
+            let task = tokio::spawn(replicate(link, position.clone(), changes.clone(), cutover.clone()));
             return Ok(Self { position, task: AbortOnDropHandle::new(task), is_resumed: earlier.is_some() });
         }
         Err(SourceError::Refused(String::from("the server offers its replicas only full resynchronization")))
@@ -198,12 +199,17 @@ async fn replication_state(link: &mut Link) -> Result<(String, u64), SourceError
 }
 
 /// Acts as a replica on `link`, until the connection fails.
-async fn replicate(link: Link, position: Arc<StreamPosition>, changes: ChangeQueue) -> io::Error {
+async fn replicate(
+    link: Link,
+    position: Arc<StreamPosition>,
+    changes: ChangeQueue,
+    cutover: CutoverRequest,
+) -> io::Error {
     let (incoming, outgoing) = link.split();
     tokio::select! {
         // Always acknowledge offset 0, so that this connection never counts for `WAIT`.
         error = outgoing.repeat(&[b"REPLCONF", b"ACK", b"0"], ACK_INTERVAL) => error,
-        error = read_stream(incoming, &position, &changes) => error,
+        error = read_stream(incoming, &position, &changes, &cutover) => error,
     }
 }
 
@@ -211,8 +217,10 @@ async fn read_stream(
     incoming: Incoming<impl AsyncRead + Send + Unpin>,
     position: &StreamPosition,
     changes: &Mutex<KeyQueue>,
+    cutover: &CutoverRequest,
 ) -> io::Error {
     let on_command = |command: Vec<Bytes>, bytes| {
+        cutover.observe(&command);
         let database = position.database.load(Relaxed);
         match changed_keys(&command) {
             ChangedKeys::Database(number) => position.database.store(number, Relaxed),
@@ -310,8 +318,9 @@ mod tests {
             database: UNKNOWN_DATABASE.into(),
         };
         let lines = ["SET early 1", "SELECT 0", "SET a 1", "SELECT 3", "DEL b c", "PING", "MOVE b 1"];
+        let cutover = CutoverRequest::default();
         let bytes: Vec<u8> = lines.iter().flat_map(|line| command(line)).collect();
-        let ended = read_stream(Incoming::new(&bytes[..]), &position, &changes).await;
+        let ended = read_stream(Incoming::new(&bytes[..]), &position, &changes, &cutover).await;
         assert_eq!(ended.kind(), io::ErrorKind::UnexpectedEof);
         assert!(position.has_reached(100 + bytes.len() as u64) && !position.has_reached(101 + bytes.len() as u64));
         let keys = changes.lock().take(keys_max, Instant::now());
@@ -319,8 +328,17 @@ mod tests {
             keys.iter().map(|key| format!("{}/{}", key.database, String::from_utf8_lossy(&key.name))).collect();
         assert_eq!(names, ["0/a", "3/b", "3/c", "1/b"]);
 
-        read_stream(Incoming::new(&command("FLUSHALL")[..]), &position, &changes).await;
+        read_stream(Incoming::new(&command("FLUSHALL")[..]), &position, &changes, &cutover).await;
         assert!(changes.lock().take_overflow(), "any key may have changed");
+
+        for (line, is_requested) in [
+            ("PUBLISH news switch", false),
+            ("PUBLISH annulus:copy ", false),
+            ("publish annulus:copy switch", true),
+        ] {
+            read_stream(Incoming::new(&command(line)[..]), &position, &changes, &cutover).await;
+            assert_eq!(cutover.is_set(), is_requested, "{line}");
+        }
     }
 
     #[test]

@@ -488,8 +488,11 @@ fn cluster_failure(why: String) -> String {
 
 fn cutover_instructions(source: &Source) -> String {
     let key = format!("SET {CUTOVER_KEY} 1 EX 3600");
-    let commands =
-        if source.is_subscribed() { format!("{key}, or PUBLISH {CHANNEL} {CUTOVER_MESSAGE},") } else { key };
+    let commands = if source.receives_cutover_message() {
+        format!("{key}, or PUBLISH {CHANNEL} {CUTOVER_MESSAGE},")
+    } else {
+        key
+    };
     format!("To switch, stop the applications, and then {commands} at the source")
 }
 

@@ -27,6 +27,7 @@ pub struct ServerInfo {
     /// How many bytes of that history the server has applied.
     pub offset: Option<u64>,
     pub role: Role,
+    pub is_in_cluster: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -81,6 +82,7 @@ impl ServerInfo {
             replication_id: field("master_replid").map(str::to_owned),
             offset: field("master_repl_offset").and_then(|offset| offset.parse().ok()),
             role,
+            is_in_cluster: field("redis_mode").or_else(|| field("server_mode")) == Some("cluster"),
         }
     }
 
@@ -200,6 +202,7 @@ mod tests {
             replication_id: Some(String::from("b")),
             offset: Some(12),
             role: Role::Replica { upstream, is_connected: true },
+            is_in_cluster: false,
         };
         assert_eq!(info("up"), expected);
         assert_eq!(info("up").require_connected(&address), Ok(()));

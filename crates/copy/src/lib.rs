@@ -26,6 +26,7 @@ use annulus_redis::dataset;
 use annulus_redis::store::KeyValue;
 pub use config::SourceConfig;
 use copier::{Copier, QUEUE_BYTES_MAX, equality};
+pub use cutover::CutoverRequest;
 use key_queue::KeyQueue;
 use link::SourceError;
 use parking_lot::Mutex;
@@ -55,6 +56,8 @@ pub struct Options {
     pub may_replace: bool,
     /// The run ID: the UID of the Kubernetes Job that runs the migration, or empty for a manual run.
     pub run: String,
+    /// Lets the caller request the cutover.
+    pub cutover_request: CutoverRequest,
 }
 
 /// Migrates the source's data into a cluster, until cutover.
@@ -69,6 +72,7 @@ pub async fn copy(
     progress: &Progress,
 ) -> Result<(), Error> {
     let Options { once, allow_skipped_keys, .. } = options;
+    let cutover_request = options.cutover_request.clone();
     let Some(PreparedMigration { mut marker, is_empty, is_resumed, may_shrink }) =
         prepare(&*store, source_config, options, progress).await?
     else {
@@ -78,8 +82,9 @@ pub async fn copy(
     let mut copier = Copier::new(store.clone(), changes.clone(), progress.clone(), is_empty, once);
     copier.may_shrink = may_shrink;
     copier.may_skip = allow_skipped_keys;
+    let feeds = Feeds { config: source_config.clone(), changes, cutover_request };
     tokio::select! {
-        copied = run(Feeds::new(source_config.clone(), changes), copier, is_resumed, progress) => copied?,
+        copied = run(feeds, copier, is_resumed, progress) => copied?,
         () = log_progress(progress) => {}
     }
     marker.skipped = progress.report().skipped;

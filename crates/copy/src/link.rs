@@ -110,12 +110,13 @@ impl SourceError {
         }
     }
 
-    /// Treats an `ERR` reply, which `Link` reports as transient, as a permanent refusal of the request.
+    /// Treats an `ERR` or `OOM` reply, which `Link` reports as transient, as a refusal of the request. A full source may stay full.
     pub fn into_refusal(self) -> Self {
         match self {
             Self::Transient(why) if why.starts_with("ERR") && !why.starts_with(TOO_MANY_CLIENTS) => {
                 Self::Refused(why)
             }
+            Self::Transient(why) if why.starts_with("OOM") => Self::Refused(why),
             error => error,
         }
     }

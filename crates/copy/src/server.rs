@@ -5,7 +5,7 @@
 
 use super::changes::{ChangeFeed, ChangeQueue, Stream, StreamPosition};
 use super::config::{Address, SourceConfig};
-use super::cutover::{CutoverMessage, Listener};
+use super::cutover::{CutoverRequest, Listener};
 use super::identity::{Endpoint, ServerInfo};
 use super::link::{Link, SourceError};
 use super::values::Reader;
@@ -20,28 +20,23 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 pub struct Feeds {
     pub config: SourceConfig,
     pub changes: ChangeQueue,
-    pub cutover_message: CutoverMessage,
+    pub cutover_request: CutoverRequest,
 }
 
 /// The connections to one server.
 pub struct Server {
     pub reader: Reader,
     pub feed: ChangeFeed,
-    pub listener: Listener,
     /// The server's ID in a Redis Cluster, once it is known.
     pub node_id: Option<String>,
     /// Why the proof is incomplete, so that the cutover must compare all keys.
     pub missing_proof: Option<String>,
+    /// `None` if the replication stream delivers the cutover message.
+    listener: Option<Listener>,
     /// The server's identity and role when its feed started.
     info: ServerInfo,
     /// If the server is a replica, a connection to its primary, unless that cannot be reached.
     primary: Option<Link>,
-}
-
-impl Feeds {
-    pub fn new(config: SourceConfig, changes: ChangeQueue) -> Self {
-        Self { config, changes, cutover_message: CutoverMessage::default() }
-    }
 }
 
 impl Server {
@@ -61,7 +56,8 @@ impl Server {
                 let unreachable = |why| SourceError::Refused(format!("its primary cannot be reached: {why}"));
                 primary = Some(endpoint.connect_to_primary(&info).await.map_err(unreachable)?);
             }
-            let stream = Stream::start(&endpoint, &mut link, &feeds.changes, earlier_positions).await?;
+            let Feeds { changes, cutover_request, .. } = feeds;
+            let stream = Stream::start(&endpoint, &mut link, changes, cutover_request, earlier_positions).await?;
             if !stream.knows_database() {
                 stream.discover_database(primary.as_mut().unwrap_or(&mut link)).await?;
             }
@@ -80,12 +76,21 @@ impl Server {
             // A server chooses a new ID when it creates the backlog for its first replica.
             info.replication_id = Some(position.replication_id.clone());
         }
-        let listener = Listener::start(endpoint, feeds.cutover_message.clone()).await;
+        // A cluster sends messages over its own bus, and does not replicate them.
+        let listener = if info.is_in_cluster || feed.position().is_none() {
+            Some(Listener::start(endpoint, feeds.cutover_request.clone()).await)
+        } else {
+            None
+        };
         Ok(Self { reader: Reader::new(link), feed, listener, node_id: None, missing_proof, info, primary })
     }
 
     pub fn address(&self) -> &Address {
         self.reader.link.address()
+    }
+
+    pub fn receives_cutover_message(&self) -> bool {
+        self.listener.as_ref().is_none_or(Listener::is_subscribed)
     }
 
     pub fn is_replica(&self) -> bool {

@@ -54,8 +54,8 @@ impl Source {
     }
 
     /// Returns whether the cutover message would be received.
-    pub fn is_subscribed(&self) -> bool {
-        self.topology.servers.iter().any(|server| server.listener.is_subscribed())
+    pub fn receives_cutover_message(&self) -> bool {
+        self.topology.servers.iter().any(Server::receives_cutover_message)
     }
 
     /// Fails if a server has stopped reporting changes.
@@ -101,9 +101,9 @@ impl Source {
         Ok(count)
     }
 
-    /// Returns whether an administrator has published the cutover message, or set the cutover key.
+    /// Returns whether an administrator has requested the cutover in any way.
     pub async fn is_cutover_requested(&mut self) -> Result<bool, SourceError> {
-        if self.topology.feeds.cutover_message.has_arrived() {
+        if self.topology.feeds.cutover_request.is_set() {
             return Ok(true);
         }
         let batch = self.read_following_redirects(vec![cutover_key()]).await?;
@@ -194,6 +194,7 @@ impl Source {
 #[cfg(test)]
 mod tests {
     use super::super::config::SourceConfig;
+    use super::super::cutover::CutoverRequest;
     use super::super::key_queue::KeyQueue;
     use super::super::link::{Incoming, Reply};
     use super::*;
@@ -235,7 +236,8 @@ mod tests {
         });
         let queue_bytes_max = 1000;
         let config = SourceConfig::parse(&url, &BTreeMap::new()).unwrap();
-        let feeds = Feeds::new(config, Arc::new(Mutex::new(KeyQueue::new(queue_bytes_max))));
+        let changes = Arc::new(Mutex::new(KeyQueue::new(queue_bytes_max)));
+        let feeds = Feeds { config, changes, cutover_request: CutoverRequest::default() };
         let mut source = Source::open(feeds, &ResumeState::default()).await?;
         let (mut cursor, mut keys) = (Cursor::default(), Vec::new());
         while let Some(page) = source.scan(&mut cursor).await? {

@@ -1,12 +1,13 @@
 //! A source that refuses writes can be cut over. A source that refuses the copy ends it with a remedy.
 
 use super::connect;
-use super::deployments::{MANUAL_LOGIN, create_manual_user, execute, info, query, scans};
+use super::deployments::{Cluster, MANUAL_LOGIN, create_manual_user, execute, info, query, scans};
 use super::world::{CopyProcess, compare, fill, wait_until};
 use crate::backup::ONE_NODE;
 use annulus_tests::redis_server::RedisServer;
 use annulus_tests::ring::Ring;
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
+use nix::sys::signal::Signal;
 use std::slice::from_ref;
 
 /// Migrates a source that refuses writes with `error` once `make_refuse` has run.
@@ -14,7 +15,7 @@ fn cut_over_without_a_write(error: &str, make_refuse: impl Fn(&RedisServer) -> R
     let source = RedisServer::start(&[])?;
     let ring = Ring::start(&ONE_NODE)?;
     fill(&mut source.connect()?, 100)?;
-    create_manual_user(&source, &[])?;
+    create_manual_user(&source, &["+subscribe", "+asking"])?;
     make_refuse(&source)?;
     let refusal = execute(&source, "SET annulus:switch 1").err();
     ensure!(format!("{refusal:?}").contains(error), "{refusal:?}");
@@ -46,6 +47,44 @@ fn source_that_cannot_save_is_cut_over() -> Result<()> {
         execute(source, "BGSAVE")?;
         wait_until("the save fails", || Ok(info(source, "rdb_last_bgsave_status")? == "err"))
     })
+}
+
+/// These sources do not replicate messages to the copy, and Redis 8.8 refuses all subscriptions at `maxmemory`.
+#[test]
+#[ignore = "needs redis-server: make unit-system"]
+fn full_cluster_and_full_managed_source_are_cut_over_by_a_signal() -> Result<()> {
+    let cluster = Cluster::start(&[0..=99, 100..=16_383], 0)?;
+    let managed = RedisServer::start(&["--rename-command", "PSYNC", ""])?;
+    for servers in [&cluster.servers[..], from_ref(&managed)] {
+        let ring = Ring::start(&ONE_NODE)?;
+        let source = servers.last().context("no server")?;
+        execute(source, "SET key value")?;
+        servers.iter().try_for_each(|server| execute(server, "CONFIG SET maxmemory 1"))?;
+        let mut copy = CopyProcess::start(&source.url(), &ring, &[])?;
+        copy.wait_for("all keys are equal")?;
+        ensure!(query::<u8>(source, "EXPIRE key 5000")? == 1);
+        copy.signal(Signal::SIGUSR1)?;
+        copy.succeed()?;
+        ensure!(redis::cmd("TTL").arg("key").query::<i64>(&mut connect(&ring)?)? > 0);
+    }
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs redis-server: make unit-system"]
+fn managed_source_is_cut_over_by_a_message() -> Result<()> {
+    let source = RedisServer::start(&["--rename-command", "PSYNC", ""])?;
+    let ring = Ring::start(&ONE_NODE)?;
+    fill(&mut source.connect()?, 100)?;
+    let mut copy = CopyProcess::start(&source.url(), &ring, &[])?;
+    copy.wait_for("PUBLISH annulus:copy switch")?;
+    execute(&source, "CONFIG SET maxmemory 1")?;
+    execute(&source, "DEL value:1")?;
+    execute(&source, "PUBLISH annulus:copy switch")?;
+    let message = copy.succeed()?;
+    ensure!(message.contains("the cutover compares all keys, because"), "{message}");
+    ensure!(compare(&mut source.connect()?, &mut connect(&ring)?)? == 99);
+    Ok(())
 }
 
 #[test]

@@ -63,7 +63,7 @@ impl Deployment for Replicated {
     fn disturb(&mut self, random: &mut StdRng, writes: Writes) -> Result<()> {
         let chosen = (self.primary + random.random_range(1..self.servers.len())) % self.servers.len();
         let replica = &self.servers[chosen];
-        match random.random_range(0..6) {
+        match random.random_range(0..7) {
             0 => execute(replica, "CLIENT KILL TYPE replica"),
             1 => {
                 // Sentinel would not promote a replica that is still loading its first data.
@@ -75,7 +75,7 @@ impl Deployment for Replicated {
                 let mut others = self.servers.iter().filter(|server| server.port != replica.port);
                 others.try_for_each(|server| execute(server, &format!("REPLICAOF 127.0.0.1 {}", replica.port)))
             }
-            _ => lag(replica, Duration::from_millis(random.random_range(100..3000))),
+            _ => lag(replica, Duration::from_millis(random.random_range(1000..4000))),
         }
     }
 }
@@ -171,8 +171,13 @@ fn migrate(deployment: &mut impl Deployment, url: &str, random: &mut StdRng) -> 
         let client_random = StdRng::from_rng(random);
         scope.spawn(|| keep_writing(router, client_random, &stop));
         let disturbed = (0..FAULTS).try_for_each(|_| {
+            // A comparison that is still running would repair most of what the fault causes.
+            if random.random_ratio(2, 3) {
+                copy.wait_for("all keys are equal")?;
+            }
+            deployment.disturb(random, Writes::MayBeLost)?;
             std::thread::sleep(Duration::from_millis(random.random_range(0..700)));
-            deployment.disturb(random, Writes::MayBeLost)
+            anyhow::Ok(())
         });
         stop.store(true, Relaxed);
         disturbed

@@ -46,7 +46,7 @@ fn balanced_address_with_a_lagging_replica_loses_no_write() -> Result<()> {
     Ok(())
 }
 
-/// This request does not travel behind the primary's writes, because it is sent to the replica.
+/// This request does not travel behind the primary's writes, because it is a signal.
 #[test]
 #[ignore = "needs redis-server: make unit-system"]
 fn cutover_waits_for_a_lagging_replica() -> Result<()> {
@@ -57,15 +57,9 @@ fn cutover_waits_for_a_lagging_replica() -> Result<()> {
     let mut copy = CopyProcess::start(&replica.url(), &ring, &[])?;
     copy.wait_for("all keys are equal")?;
 
-    // `CLIENT PAUSE` would delay the request too, so the replica receives both in one transaction. The copy is
-    // stopped meanwhile, so that it sees the request only after the writes.
-    let mut request = redis::pipe();
-    request.atomic().cmd("CLIENT").arg("PAUSE").arg(LAG.as_millis()).arg("WRITE");
-    request.cmd("PUBLISH").arg("annulus:copy").arg("switch");
-    copy.signal(Signal::SIGSTOP)?;
-    request.exec(&mut replica.connect()?)?;
+    lag(replica, LAG)?;
     change_three_keys(primary)?;
-    copy.signal(Signal::SIGCONT)?;
+    copy.signal(Signal::SIGUSR1)?;
     copy.succeed()?;
     compare(&mut primary.connect()?, &mut connect(&ring)?).map(drop)
 }
