@@ -1,7 +1,8 @@
 """A suite for suites.py that compares Annulus with Redis 8.8.
 
 It derives a call of every command and option from `COMMAND DOCS`. Annulus must accept the call, reject it as unsupported, or fail like
-Redis. It also checks that Redis gives the replies in redis_8.txt, which the tests of the crate `redis` expect from Annulus."""
+Redis. It also checks that Redis gives the replies in redis_8.txt and scripts_8.txt, which the tests of the crate `redis` expect
+from Annulus."""
 
 import pathlib
 import re
@@ -10,7 +11,7 @@ import subprocess
 import tempfile
 import time
 
-TRANSCRIPT = pathlib.Path(__file__).resolve().parents[2] / "crates/redis/tests/resp/redis_8.txt"
+TRANSCRIPTS = sorted(pathlib.Path(__file__).resolve().parents[2].glob("crates/redis/tests/resp/*_8.txt"))
 REDIS_PORT = 6390
 # Errors that may mean that the server does not know a command or an option.
 NOT_UNDERSTOOD = re.compile("unknown (sub)?command|unrecognized|syntax|wrong number", re.IGNORECASE)
@@ -97,7 +98,7 @@ class Redis8:
     @staticmethod
     def check_transcript(log):
         matches = True
-        for request, expected in re.findall("^(.*) => (.*)$", TRANSCRIPT.read_text(), re.MULTILINE):
+        for request, expected in re.findall("^(.*) => (.*)$", "".join(path.read_text() for path in TRANSCRIPTS), re.MULTILINE):
             found = text(call(REDIS_PORT, request))
             if not (found.startswith(expected[:-1]) if expected.endswith("…") else found == expected):
                 print(f"{request}\n  Redis: {found}\n  transcript: {expected}", file=log)

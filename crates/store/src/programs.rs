@@ -29,6 +29,12 @@ pub trait Objects: Send + Sync {
     /// Returns the object of a key, which is empty if the key was never written. Returns `None` if the key has to be read first.
     fn get(&self, key: &Bytes) -> Option<Object>;
 
+    /// Blocks until at least the first of these keys has been read. Returns `false` if the program cannot wait, and has to be rerun
+    /// with the keys instead.
+    fn wait_for(&self, _keys: &[Bytes]) -> bool {
+        false
+    }
+
     /// Stops counting the pages that were read so far towards the transaction's memory limit. If this returns `true`, the caller
     /// must drop them.
     fn release_pages(&self) -> bool {

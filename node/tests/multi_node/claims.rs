@@ -27,10 +27,10 @@ pub fn replicas(ring: &VirtualRing, key: &str) -> [usize; 3] {
     std::array::from_fn(|rank| ring.view.placement(partition).unwrap().preference[rank].0.into())
 }
 
-/// Writes 20 keys in one transaction, and returns whether it has committed. The script discovers one key at a time, so with a network
-/// latency, the transaction holds its locks for many round trips.
+/// Writes 20 keys in one transaction, and returns whether it has committed. The script expects another value of each key, so it
+/// discovers one key at a time. With a network latency, the transaction therefore holds its locks for many round trips.
 async fn commit_slowly(mut client: MultiplexedConnection) -> bool {
-    const SCRIPT: &str = "for n = 1, 20 do if redis.call('GET', 'out' .. n) ~= '0' then return end end \
+    const SCRIPT: &str = "for n = 1, 20 do if redis.call('GET', 'out' .. n) + 0 ~= 100 + n then return end end \
                           for n = 1, 20 do redis.call('SET', 'out' .. n, 1) end return 1";
     pipe()
         .atomic()
@@ -44,7 +44,7 @@ async fn commit_slowly(mut client: MultiplexedConnection) -> bool {
 }
 
 async fn prepare_slow_commit(client: &mut MultiplexedConnection) {
-    let keys: Vec<_> = (1..=20).map(|number| (format!("out{number}"), 0)).collect();
+    let keys: Vec<_> = (1..=20).map(|number| (format!("out{number}"), 100 + number)).collect();
     client.mset::<_, _, ()>(&keys).await.unwrap();
 }
 

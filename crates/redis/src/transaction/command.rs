@@ -65,8 +65,8 @@ pub(crate) fn execute_command(
         _ if matches!(spec.access, Access::None | Access::All) => Err(NOT_ALLOWED),
         _ => {
             let keyspace = Store { memory: store.memory(), ..Store::new(store, *scope) };
-            // `atomically` rolls back the command's writes if the command fails.
-            match store.atomically(|| block_on(dispatch::execute(&keyspace, spec, arguments))) {
+            // `execute` rolls back the command's writes if the command fails.
+            match store.execute(|| block_on(dispatch::execute(&keyspace, spec, arguments))) {
                 // A large collection is stored as pages, and the snapshot lacks some of them. The transaction will run again once
                 // they have been read. Continue with a placeholder reply, to discover which pages later commands need.
                 Err(CommandError::MissingPages) => Ok(Reply::Null),

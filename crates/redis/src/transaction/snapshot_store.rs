@@ -8,6 +8,7 @@
 
 mod events;
 mod listings;
+mod missing_keys;
 
 use super::messages::{Listing, ObjectWrite, Published};
 use super::program::RunOptions;
@@ -28,13 +29,11 @@ use dynamo::object::{Actor, Change, Context, Object, Outcome, Payload, Value, Wr
 use dynamo::ring::DATA_LEVEL_MAX;
 use dynamo::token::slot;
 use parking_lot::Mutex;
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::mem::take;
 use std::sync::Arc;
 use xxhash_rust::xxh3::xxh3_64;
 
-/// Maximum number of missing keys to discover in one run.
-pub(crate) const MISSING_KEYS_MAX: usize = 1000;
 /// Maximum number of [steps](crate::json::Budget) in a transaction, which occupies a runtime thread. It allows parsing 128 MiB.
 const STEPS_MAX: usize = 1 << 25;
 /// This many steps take about as long as the work on one page of a collection.
@@ -60,6 +59,10 @@ struct State {
     snapshot: Arc<dyn Objects>,
     /// The objects accessed so far, including the transaction's own writes.
     objects: HashMap<Bytes, Object>,
+    /// The keys that the snapshot lacks. Their objects are only placeholders.
+    unread: HashSet<Bytes>,
+    /// Whether a placeholder has been accessed since [`SnapshotStore::take_used_placeholder`].
+    has_used_placeholder: bool,
     /// The written keys.
     written: BTreeSet<Bytes>,
     /// The same keys, in the order of their first writes.
@@ -97,6 +100,13 @@ struct State {
     effects: ProgramEffects,
 }
 
+/// The state before a command.
+struct Checkpoint {
+    written_keys: usize,
+    written_bytes: usize,
+    seed: u64,
+}
+
 /// The effects of running a transaction.
 #[derive(Default)]
 pub(crate) struct ProgramEffects {
@@ -127,6 +137,8 @@ impl SnapshotStore {
         let state = State {
             snapshot: snapshot.objects.clone(),
             objects: HashMap::new(),
+            unread: HashSet::new(),
+            has_used_placeholder: false,
             slot: snapshot.slot,
             multi_slot,
             seed,
@@ -188,27 +200,15 @@ impl SnapshotStore {
         self.0.state.lock().objects.extend(decoded);
     }
 
-    /// Returns how many keys and listings the transaction has needed but not found. If there are any, it must run again.
-    pub(crate) fn missing_count(&self) -> usize {
-        self.0.state.lock().effects.missing_count()
-    }
-
     /// Executes a command, and rolls back its writes if it fails, because writing only some pages could corrupt a collection.
     pub(crate) fn atomically<T>(
         &self,
         command: impl FnOnce() -> Result<T, CommandError>,
     ) -> Result<T, CommandError> {
-        let (key_count, bytes) = {
-            let mut state = self.0.state.lock();
-            state.command_pages = 0;
-            state.undo_log.clear();
-            state.handler_events.clear();
-            state.changed_fields.clear();
-            (state.write_order.len(), state.written_bytes)
-        };
+        let checkpoint = self.0.state.lock().begin_command();
         let result = command();
         if result.is_err() {
-            self.0.state.lock().undo(key_count, bytes);
+            self.0.state.lock().undo(&checkpoint);
         }
         result
     }
@@ -254,44 +254,11 @@ impl SnapshotStore {
     }
 }
 
-impl ProgramEffects {
-    fn missing_count(&self) -> usize {
-        self.missing.len() + self.other_slot_keys.len() + self.missing_listings.len()
-    }
-}
-
 impl State {
     /// Aborts the transaction with this error, and returns it.
     fn abort(&mut self, error: RequestError) -> RequestError {
         self.effects.abort_reason.get_or_insert_with(|| CommandError::from(error.clone()).to_string());
         error
-    }
-
-    fn object(&mut self, key: &Bytes) -> &Object {
-        if !self.objects.contains_key(key) {
-            let object = self.snapshot.get(key).unwrap_or_else(|| {
-                self.record_missing(key);
-                Object::default()
-            });
-            self.objects.insert(key.clone(), object);
-        }
-        &self.objects[key]
-    }
-
-    /// Records a key that must be read before the transaction is retried.
-    fn record_missing(&mut self, key: &Bytes) {
-        let effects = &mut self.effects;
-        if effects.missing_count() >= MISSING_KEYS_MAX {
-            return;
-        }
-        let is_same_slot = self.multi_slot || *self.slot.get_or_insert_with(|| slot(key)) == slot(key);
-        // A key of another slot makes this a multi-slot transaction. A speculative access must not cause that, so such a key is
-        // ignored if keys of this slot or listings are already missing.
-        if !effects.other_slot_keys.is_empty() || (!is_same_slot && effects.missing_count() == 0) {
-            effects.other_slot_keys.push(key.clone());
-        } else if is_same_slot {
-            effects.missing.push(key.clone());
-        }
     }
 
     /// Returns the actor and timestamp for a write to a key. The timestamp is later than that of every earlier write and of the
@@ -320,15 +287,28 @@ impl State {
         Ok(())
     }
 
-    /// Rolls back the current command's writes. `key_count` and `bytes` are the totals that were written before the command.
-    fn undo(&mut self, key_count: usize, bytes: usize) {
+    fn begin_command(&mut self) -> Checkpoint {
+        self.command_pages = 0;
+        self.undo_log.clear();
+        self.handler_events.clear();
+        self.changed_fields.clear();
+        self.checkpoint()
+    }
+
+    fn checkpoint(&self) -> Checkpoint {
+        Checkpoint { written_keys: self.write_order.len(), written_bytes: self.written_bytes, seed: self.seed }
+    }
+
+    /// Rolls back the current command.
+    fn undo(&mut self, checkpoint: &Checkpoint) {
         for (key, object) in self.undo_log.drain(..).rev() {
             self.objects.insert(key, object);
         }
-        for key in self.write_order.drain(key_count..) {
+        for key in self.write_order.drain(checkpoint.written_keys..) {
             self.written.remove(&key);
         }
-        self.written_bytes = bytes;
+        self.written_bytes = checkpoint.written_bytes;
+        self.seed = checkpoint.seed;
     }
 }
 
@@ -342,7 +322,7 @@ impl CommandStore for SnapshotStore {
         // If a page does not have the expected hash, the collection code reads the page again with `strict` set. Record such a page
         // as missing, so that it is fetched from the replicas again.
         let is_reread = options.strict && is_page(&key) && state.objects.contains_key(&key);
-        if is_reread && !state.effects.missing.contains(&key) && !state.effects.other_slot_keys.contains(&key) {
+        if is_reread && !state.unread.contains(&key) {
             state.record_missing(&key);
         }
         Ok(state.object(&key).clone())

@@ -28,6 +28,7 @@ mod overload;
 mod pipelines;
 mod pressure;
 mod raw;
+mod scripts;
 mod server;
 mod session;
 mod stock_client;

@@ -69,10 +69,13 @@ impl Client {
     }
 }
 
-/// Builds a command whose arguments are separated by spaces.
+/// Builds a command whose arguments are separated by spaces. The script of an `EVAL` may be in double quotes.
 pub fn command(line: &str) -> redis::Cmd {
     let mut command = redis::Cmd::new();
-    command.arg(Vec::from_iter(line.split(' ')));
+    match line.strip_prefix("EVAL \"").and_then(|rest| rest.split_once("\" ")) {
+        Some((script, rest)) => command.arg("EVAL").arg(script).arg(Vec::from_iter(rest.split(' '))),
+        None => command.arg(Vec::from_iter(line.split(' '))),
+    };
     command
 }
 

@@ -1,50 +1,48 @@
 //! The Lua library `cjson`, with which Redis scripts encode and decode JSON.
 
-use mlua::{Lua, Table, Value, Variadic};
+mod settings;
 
-/// Maximum nesting depth of tables.
-const DEPTH_MAX: usize = 1000;
-/// An array is rejected as too sparse if its highest index exceeds its number of items by more than this factor.
-const SPARSE_RATIO: usize = 2;
-/// An array whose highest index is at most this is never too sparse.
-const SPARSE_LENGTH: usize = 10;
+pub(super) use settings::SharedSettings;
 
-/// Creates the `cjson` table. `super::function` wraps each function with a check of the script's time limit.
-pub(super) fn library(lua: &Lua) -> mlua::Result<Table> {
+use mlua::{Lua, Table, Value};
+use settings::{DEPTH_MAX, NonFiniteNumbers, Settings};
+
+/// A table is encoded as an array if this field of its metatable is true.
+const ARRAY_MARK: &str = "__is_cjson_array";
+
+/// Creates a `cjson` table. `super::function` wraps each function with a check of the script's time limit.
+pub(super) fn library(lua: &Lua, settings: &SharedSettings) -> mlua::Result<Table> {
     let library = lua.create_table()?;
+    library.set("_NAME", "cjson")?;
+    library.set("_VERSION", "2.1.0")?;
     library.set("null", Value::NULL)?;
-    let encode = |lua: &Lua, value: Value| {
-        let mut text = Vec::new();
+    let shared = settings.clone();
+    let encode = move |lua: &Lua, value: Value| {
+        let mut writer = Writer { settings: shared.get(), text: Vec::new() };
         let depth = 0;
-        write(&value, &mut text, depth)?;
-        lua.create_string(text)
+        writer.value(&value, depth)?;
+        lua.create_string(writer.text)
     };
     library.set("encode", super::function(lua, encode)?)?;
-    let decode = |lua: &Lua, text: mlua::LuaString| {
+    let shared = settings.clone();
+    let decode = move |lua: &Lua, text: mlua::LuaString| {
         super::check_output_size(text.as_bytes().len())?;
-        Reader { lua, text: &text.as_bytes(), offset: 0 }.read()
+        let settings = shared.get();
+        let array_metatable =
+            settings.marks_arrays.then(|| lua.create_table_from([(ARRAY_MARK, true)])).transpose()?;
+        Reader { lua, settings, array_metatable, text: &text.as_bytes(), offset: 0 }.read()
     };
     library.set("decode", super::function(lua, decode)?)?;
-    // These configuration functions are stubs that return their arguments. That is enough for typical scripts, which choose settings
-    // that are either already in effect or make no difference to their results.
-    for name in [
-        "encode_sparse_array",
-        "encode_max_depth",
-        "decode_max_depth",
-        "encode_number_precision",
-        "encode_keep_buffer",
-        "encode_invalid_numbers",
-        "decode_invalid_numbers",
-        "decode_array_with_array_mt",
-    ] {
-        library.set(name, super::function(lua, |_, settings: Variadic<Value>| Ok(settings))?)?;
-    }
+    library.set("new", super::function(lua, |lua, ()| self::library(lua, &SharedSettings::default()))?)?;
+    settings::add_functions(lua, &library, settings)?;
     Ok(library)
 }
 
 /// A JSON parser that behaves like `cjson`: strings are raw bytes, in any encoding.
 struct Reader<'a> {
     lua: &'a Lua,
+    settings: Settings,
+    array_metatable: Option<Table>,
     text: &'a [u8],
     offset: usize,
 }
@@ -84,7 +82,7 @@ impl Reader<'_> {
 
     fn value(&mut self, depth: usize) -> mlua::Result<Value> {
         let next = self.peek();
-        if matches!(next, Some(b'[' | b'{')) && depth >= DEPTH_MAX {
+        if matches!(next, Some(b'[' | b'{')) && depth >= self.settings.decode_depth_max.min(DEPTH_MAX) {
             return Err(self.error(&format!("Found too many nested data structures ({})", depth + 1)));
         }
         match next {
@@ -97,6 +95,9 @@ impl Reader<'_> {
 
     fn array(&mut self, depth: usize) -> mlua::Result<Value> {
         let table = self.lua.create_table()?;
+        if self.array_metatable.is_some() {
+            table.set_metatable(self.array_metatable.clone())?;
+        }
         self.offset += 1;
         if self.skip(b']') {
             return Ok(Value::Table(table));
@@ -146,8 +147,14 @@ impl Reader<'_> {
             "true" => Value::Boolean(true),
             "false" => Value::Boolean(false),
             "null" => Value::NULL,
-            // Rust also parses infinities and NaN, and so does `cjson`.
-            _ => Value::Number(word.parse().map_err(|_| self.expected("value"))?),
+            _ if is_json_number(word) => Value::Number(word.parse().map_err(|_| self.expected("value"))?),
+            _ => match parse_invalid_number(word) {
+                Some(number) if self.settings.decodes_invalid_numbers => Value::Number(number),
+                Some(_) if word.starts_with(|first: char| first == '-' || first.is_ascii_digit()) => {
+                    return Err(self.error("Expected value but found invalid number"));
+                }
+                _ => return Err(self.expected("value")),
+            },
         };
         self.offset += length;
         Ok(value)
@@ -213,81 +220,134 @@ impl Reader<'_> {
     }
 }
 
-/// Appends `value` to `text` as JSON. `depth` is the number of enclosing tables.
-fn write(value: &Value, text: &mut Vec<u8>, depth: usize) -> mlua::Result<()> {
-    let cannot_serialize = |reason: &str| Err(mlua::Error::runtime(format!("Cannot serialise {reason}")));
-    super::check_output_size(text.len() + super::string_bytes(value))?;
-    match value {
-        Value::Nil => text.extend_from_slice(b"null"),
-        value if *value == Value::NULL => text.extend_from_slice(b"null"),
-        Value::Boolean(value) => text.extend_from_slice(value.to_string().as_bytes()),
-        Value::Integer(number) => text.extend_from_slice(format_number(*number as f64).as_bytes()),
-        Value::Number(number) if !number.is_finite() => {
-            return cannot_serialize("number: must not be NaN or Infinity");
-        }
-        Value::Number(number) => text.extend_from_slice(format_number(*number).as_bytes()),
-        Value::String(string) => write_string(&string.as_bytes(), text),
-        Value::Table(_) if depth >= DEPTH_MAX => return cannot_serialize("table: too deep"),
-        Value::Table(table) => return write_table(table, text, depth),
-        other => return cannot_serialize(&format!("{}: type not supported", other.type_name())),
-    }
-    Ok(())
+/// Whether a word starts like a number of JSON. Like `cjson`, this accepts `1.` and `-.5`.
+fn is_json_number(word: &str) -> bool {
+    !matches!(
+        word.strip_prefix('-').unwrap_or(word).as_bytes(),
+        [b'0', b'x' | b'X' | b'0'..=b'9', ..] | [b'+' | b'i' | b'I' | b'n' | b'N', ..]
+    ) && !word.starts_with('.')
 }
 
-fn write_table(table: &Table, text: &mut Vec<u8>, depth: usize) -> mlua::Result<()> {
-    match array_length(table)? {
-        Some(length) => {
-            text.push(b'[');
-            for index in 1..=length {
-                if index > 1 {
-                    text.push(b',');
-                }
-                write(&table.raw_get(index)?, text, depth + 1)?;
-            }
-            text.push(b']');
-        }
-        None => {
-            text.push(b'{');
-            for (index, pair) in table.pairs::<Value, Value>().enumerate() {
-                let (name, value) = pair?;
-                if index > 0 {
-                    text.push(b',');
-                }
-                match &name {
-                    Value::String(name) => write_string(&name.as_bytes(), text),
-                    Value::Integer(number) => write_string(number.to_string().as_bytes(), text),
-                    Value::Number(number) => write_string(format_number(*number).as_bytes(), text),
-                    _ => {
-                        return Err(mlua::Error::runtime(
-                            "Cannot serialise table: table key must be a number or string",
-                        ));
-                    }
-                }
-                text.push(b':');
-                write(&value, text, depth + 1)?;
-            }
-            text.push(b'}');
-        }
-    }
-    Ok(())
+/// Parses a number that JSON does not allow: a hexadecimal integer, an infinity, NaN, or one with a plus sign or a leading zero.
+fn parse_invalid_number(word: &str) -> Option<f64> {
+    let word = word.to_ascii_lowercase();
+    let Some(digits) = word.strip_prefix(['+', '-']).unwrap_or(&word).strip_prefix("0x") else {
+        return word.parse().ok().filter(|_| !word.starts_with('.'));
+    };
+    let magnitude = u128::from_str_radix(digits, 16).ok()? as f64;
+    Some(if word.starts_with('-') { -magnitude } else { magnitude })
 }
 
-/// Returns the highest key of a table whose keys are all positive integers. Returns `None` if the table has other keys or is empty.
-fn array_length(table: &Table) -> mlua::Result<Option<usize>> {
-    let (mut length, mut items) = (0, 0);
-    for pair in table.pairs::<Value, Value>() {
-        match pair?.0 {
-            Value::Integer(index) if index > 0 => {
-                length = length.max(usize::try_from(index).unwrap_or(usize::MAX))
+/// Encodes Lua values as JSON.
+struct Writer {
+    settings: Settings,
+    text: Vec<u8>,
+}
+
+impl Writer {
+    /// `depth` is the number of enclosing tables.
+    fn value(&mut self, value: &Value, depth: usize) -> mlua::Result<()> {
+        super::check_output_size(self.text.len() + super::string_bytes(value))?;
+        match value {
+            Value::Nil => self.text.extend_from_slice(b"null"),
+            value if *value == Value::NULL => self.text.extend_from_slice(b"null"),
+            Value::Boolean(value) => self.text.extend_from_slice(value.to_string().as_bytes()),
+            Value::Integer(number) => self.number(*number as f64)?,
+            Value::Number(number) => self.number(*number)?,
+            Value::String(string) => write_string(&string.as_bytes(), &mut self.text),
+            Value::Table(_) if depth >= self.settings.encode_depth_max.min(DEPTH_MAX) => {
+                return Err(mlua::Error::runtime(format!("Cannot serialise, excessive nesting ({})", depth + 1)));
             }
-            _ => return Ok(None),
+            Value::Table(table) => match self.array_length(table)? {
+                Some(length) => self.array(table, length, depth + 1)?,
+                None => self.object(table, depth + 1)?,
+            },
+            other => return Err(cannot_serialize(other.type_name(), "type not supported")),
         }
-        items += 1;
+        Ok(())
     }
-    if length > SPARSE_LENGTH && length > items * SPARSE_RATIO {
-        return Err(mlua::Error::runtime("Cannot serialise table: excessively sparse array"));
+
+    fn number(&mut self, number: f64) -> mlua::Result<()> {
+        let text = match self.settings.non_finite_numbers {
+            _ if number.is_finite() => format_number(number, self.settings.precision),
+            NonFiniteNumbers::Rejected => return Err(cannot_serialize("number", "must not be NaN or Inf")),
+            NonFiniteNumbers::Spelled => number.to_string().to_lowercase(),
+            NonFiniteNumbers::Null => String::from("null"),
+        };
+        self.text.extend_from_slice(text.as_bytes());
+        Ok(())
     }
-    Ok((length > 0).then_some(length))
+
+    fn array(&mut self, table: &Table, length: usize, depth: usize) -> mlua::Result<()> {
+        self.text.push(b'[');
+        for index in 1..=length {
+            if index > 1 {
+                self.text.push(b',');
+            }
+            self.value(&table.raw_get(index)?, depth)?;
+        }
+        self.text.push(b']');
+        Ok(())
+    }
+
+    fn object(&mut self, table: &Table, depth: usize) -> mlua::Result<()> {
+        self.text.push(b'{');
+        for (index, pair) in table.pairs::<Value, Value>().enumerate() {
+            let (name, value) = pair?;
+            if index > 0 {
+                self.text.push(b',');
+            }
+            self.name(&name)?;
+            self.text.push(b':');
+            self.value(&value, depth)?;
+        }
+        self.text.push(b'}');
+        Ok(())
+    }
+
+    fn name(&mut self, name: &Value) -> mlua::Result<()> {
+        let number = match name {
+            Value::String(name) => {
+                write_string(&name.as_bytes(), &mut self.text);
+                return Ok(());
+            }
+            Value::Integer(number) => *number as f64,
+            Value::Number(number) => *number,
+            other => return Err(cannot_serialize(other.type_name(), "table key must be a number or string")),
+        };
+        self.text.push(b'"');
+        self.number(number)?;
+        self.text.push(b'"');
+        Ok(())
+    }
+
+    /// Returns the length of a table that is encoded as an array: one that is marked as an array, or that is not empty and has only
+    /// positive integers as keys.
+    fn array_length(&self, table: &Table) -> mlua::Result<Option<usize>> {
+        if table.metatable().map(|metatable| metatable.get(ARRAY_MARK)).transpose()? == Some(true) {
+            return Ok(Some(table.raw_len()));
+        }
+        let (mut length, mut items) = (0, 0);
+        for pair in table.pairs::<Value, Value>() {
+            match pair?.0 {
+                Value::Integer(index) if index > 0 => {
+                    length = length.max(usize::try_from(index).unwrap_or(usize::MAX))
+                }
+                _ => return Ok(None),
+            }
+            items += 1;
+        }
+        let Settings { converts_sparse_arrays, sparse_ratio, sparse_length, .. } = self.settings;
+        let is_too_sparse = sparse_ratio > 0 && length > sparse_length && length > items * sparse_ratio;
+        if is_too_sparse && !converts_sparse_arrays {
+            return Err(cannot_serialize("table", "excessively sparse array"));
+        }
+        Ok((length > 0 && !is_too_sparse).then_some(length))
+    }
+}
+
+fn cannot_serialize(type_name: &str, reason: &str) -> mlua::Error {
+    mlua::Error::runtime(format!("Cannot serialise {type_name}: {reason}"))
 }
 
 fn write_string(string: &[u8], text: &mut Vec<u8>) {
@@ -307,21 +367,19 @@ fn write_string(string: &[u8], text: &mut Vec<u8>) {
     text.push(b'"');
 }
 
-/// Formats a number with 14 significant digits, like C's `%.14g`.
-fn format_number(number: f64) -> String {
-    const DIGITS: i32 = 14;
+/// Formats a finite number with `precision` significant digits, like C's `%g`.
+fn format_number(number: f64, precision: usize) -> String {
     if number == 0.0 {
         return String::from(if number.is_sign_negative() { "-0" } else { "0" });
     }
-    let scientific = format!("{number:.13e}");
+    let scientific = format!("{number:.*e}", precision - 1);
     let (digits, exponent) = scientific.split_once('e').unwrap_or((&scientific, "0"));
-    let exponent: i32 = exponent.parse().unwrap_or(0);
+    let exponent: isize = exponent.parse().unwrap_or(0);
     let trimmed = |text: &str| match text.contains('.') {
         true => text.trim_end_matches('0').trim_end_matches('.').to_owned(),
         false => text.to_owned(),
     };
-    if (-4..DIGITS).contains(&exponent) {
-        let places = usize::try_from(DIGITS - 1 - exponent).unwrap_or(0);
+    if let Some(places) = (precision - 1).checked_add_signed(-exponent).filter(|_| exponent >= -4) {
         return trimmed(&format!("{number:.places$}"));
     }
     let sign = if exponent < 0 { '-' } else { '+' };
@@ -329,99 +387,4 @@ fn format_number(number: f64) -> String {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn numbers_are_formatted_as_in_c() {
-        for (number, text) in [
-            (1.0, "1"),
-            (0.1, "0.1"),
-            (-1.5, "-1.5"),
-            (1e14, "1e+14"),
-            (12_345_678_901_234.0, "12345678901234"),
-            (1e-5, "1e-05"),
-            (0.000_123, "0.000123"),
-            (1.0 / 3.0, "0.33333333333333"),
-            (1e100, "1e+100"),
-        ] {
-            assert_eq!(format_number(number), text);
-        }
-    }
-
-    #[test]
-    fn tables_round_trip() {
-        let lua = Lua::new();
-        lua.globals().set("cjson", library(&lua).unwrap()).unwrap();
-        let run = |script: &str| lua.load(script).eval::<String>().unwrap();
-        assert_eq!(
-            run("return cjson.encode({1, 'a/b', true, cjson.null, {x = 1.5}})"),
-            r#"[1,"a\/b",true,null,{"x":1.5}]"#
-        );
-        assert_eq!(run("return cjson.encode({})"), "{}");
-        assert_eq!(run(r#"return cjson.encode(cjson.decode('{"a":[1,2,null]}'))"#), r#"{"a":[1,2,null]}"#);
-        assert_eq!(run("return tostring(pcall(cjson.encode, {[1] = 1, [100] = 2}))"), "false");
-        assert_eq!(run("return tostring(pcall(cjson.decode, '{'))"), "false");
-    }
-
-    #[test]
-    fn sparse_arrays_are_rejected_as_in_cjson() {
-        let lua = Lua::new();
-        lua.globals().set("cjson", library(&lua).unwrap()).unwrap();
-        for (table, is_accepted) in [
-            ("{[10] = 1}", true),
-            ("{1, 2, 3, 4, [11] = 5}", false),
-            ("{1, 2, 3, 4, 5, [12] = 6}", true),
-            ("{1, 2, 3, 4, 5, [13] = 6}", false),
-        ] {
-            let script = format!("return (pcall(cjson.encode, {table}))");
-            assert_eq!(lua.load(script.as_str()).eval::<bool>().unwrap(), is_accepted, "{table}");
-        }
-    }
-
-    /// Runs on a larger stack, because unoptimized builds need several times as much stack space to decode nested input.
-    #[test]
-    fn decoding_matches_cjson() {
-        let thread = std::thread::Builder::new().stack_size(16 << 20);
-        thread.spawn(check_decoding).unwrap().join().unwrap();
-    }
-
-    fn check_decoding() {
-        let lua = Lua::new();
-        lua.globals().set("cjson", library(&lua).unwrap()).unwrap();
-        let all_bytes: Vec<u8> = (0..=u8::MAX).collect();
-        lua.globals().set("all", lua.create_string(&all_bytes).unwrap()).unwrap();
-        let script = "local read = cjson.decode(cjson.encode({all, {[all] = all}})) return read[1] == all and read[2][all] == all";
-        assert!(lua.load(script).eval::<bool>().unwrap(), "binary data round-trips");
-        let round_trip = |text: &str| {
-            lua.globals().set("text", text).unwrap();
-            let encoded = lua.load("return cjson.encode(cjson.decode(text))").eval::<mlua::LuaString>();
-            encoded.map(|json| json.to_string_lossy()).map_err(|error| error.to_string())
-        };
-        for (text, expected) in [
-            (" [1, -2.5e1 ,true,false,null] ", "[1,-25,true,false,null]"),
-            (r#""\u00e9\ud83d\ude00\n\/\b""#, r#""é😀\n\/\b""#),
-            (r#"{"a" : {"b":[ ]} }"#, r#"{"a":{"b":{}}}"#),
-            ("17", "17"),
-            ("\"a\tb\"", r#""a\tb""#),
-        ] {
-            assert_eq!(round_trip(text).unwrap(), expected, "{text}");
-        }
-        for (text, expected) in [
-            ("", "Expected value but found T_END at character 1"),
-            ("[1 2]", "Expected comma or array end but found"),
-            ("{1:2}", "Expected object key string but found"),
-            (r#"{"a" 2}"#, "Expected colon but found"),
-            ("[1] x", "Expected the end but found"),
-            (r#""abc"#, "unexpected end of string"),
-            (r#""\x""#, "invalid escape code"),
-            (r#""\ud800""#, "invalid unicode escape code"),
-            (r#""\udc00\udc00""#, "invalid unicode escape code"),
-            (&"[".repeat(1001), "too many nested data structures (1001)"),
-            ("nul", "Expected value"),
-            ("1e", "Expected value"),
-        ] {
-            assert!(round_trip(text).unwrap_err().contains(expected), "{text}: {:?}", round_trip(text));
-        }
-    }
-}
+mod tests;

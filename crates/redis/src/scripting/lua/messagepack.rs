@@ -58,6 +58,8 @@ fn write(value: &Value, packed: &mut Vec<u8>, depth: usize) -> mlua::Result<()> 
     match value {
         Value::Boolean(value) => packed.push(0xc2 + u8::from(*value)), // false, true
         Value::Integer(number) => write_integer(*number, packed),
+        // Lua passes -0 as a float. This pattern matches both zeros.
+        Value::Number(0.0) => write_integer(0, packed),
         Value::Number(number) => {
             #[allow(clippy::cast_possible_truncation, reason = "the result is compared with the original")]
             let single_precision = *number as f32;

@@ -4,16 +4,19 @@
 //! environment of other scripts, and has a [`TimeLimit`] and [`BYTES_MAX`] of memory.
 //!
 //! A script runs against a *snapshot*: an in-memory copy of the keys that the transaction has read. If the script accesses another
-//! key, the transaction is retried with that key added.
+//! key, the transaction is retried with that key added. Given the same data and time, a rerun must do what the first run did, or
+//! it might never find all its keys. Random numbers and addresses therefore derive from the transaction's seed.
 //!
 //! A *function library* is the code that `FUNCTION LOAD` receives.
 
 mod bits;
+mod guesses;
 mod json;
 mod messagepack;
 mod native;
 mod packing;
 mod patterns;
+mod random;
 mod time_limit;
 mod values;
 
@@ -24,12 +27,14 @@ use crate::keyspace::Scope;
 use crate::protocol::error::{CommandError, TIME_LIMIT_ERROR};
 use crate::protocol::parse::integer;
 use crate::protocol::reply::{Protocol, Reply};
-use crate::transaction::snapshot_store::{MISSING_KEYS_MAX, SnapshotStore};
+use crate::transaction::snapshot_store::SnapshotStore;
 use crate::users::user::User;
 use bytes::Bytes;
+use guesses::Guesses;
 use mlua::{
     FromLuaMulti, Function, HookTriggers, IntoLuaMulti, Lua, LuaOptions, MaybeSend, StdLib, Table, Value, VmState,
 };
+use random::Rand48;
 use std::cell::RefCell;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -41,11 +46,13 @@ pub(crate) const INTERRUPTED: &str = "ERR the script was interrupted";
 const DISCOVERY_TIME_MAX: Duration = Duration::from_secs(1);
 /// Maximum memory of an interpreter, in bytes.
 const BYTES_MAX: usize = 64 << 20;
+/// The error for a script that exceeds [`BYTES_MAX`].
+const MEMORY_LIMIT_ERROR: &str = "ERR not enough memory: the script needs more than 64 MiB; nothing was written";
 /// Maximum size in bytes of the result of one built-in function, such as `string.rep`. The same limit applies to the total size of
 /// the messages that a script publishes.
 const OUTPUT_BYTES_MAX: usize = 16 << 20;
 /// How long a script continues speculatively after accessing a key that is not in the snapshot, to discover which other keys it
-/// needs.
+/// needs. If it has already run for longer, it may continue for that long again.
 const SPECULATION_TIME_MAX: Duration = Duration::from_millis(50);
 /// If the interpreter uses more than this many bytes, garbage is collected before the next script starts.
 const GC_THRESHOLD_BYTES: usize = 8 << 20;
@@ -76,8 +83,11 @@ struct ScriptState {
     time_limit: TimeLimit,
     /// When the script fails with [`INTERRUPTED`].
     interrupt_at: Option<tokio::time::Instant>,
-    /// When the script first accessed a key that is not in the snapshot.
-    speculating_since: Option<Instant>,
+    /// Set once the script has accessed a key that is not in the snapshot.
+    speculating_until: Option<Instant>,
+    guesses: Guesses,
+    /// The generator of `math.random`, once the script has used or seeded it.
+    random: Option<Rand48>,
     /// Total size in bytes of the messages that the script has published.
     published_bytes: usize,
     /// Why the script was stopped. A stopped script cannot continue, even if it catches the error.
@@ -95,10 +105,22 @@ impl ScriptState {
             started,
             time_limit: TimeLimit::start(),
             interrupt_at: None,
-            speculating_since: None,
+            speculating_until: None,
+            guesses: Guesses::default(),
+            random: None,
             published_bytes: 0,
             stopped: None,
         }
+    }
+
+    /// Whether the script has accessed keys outside the snapshot, and has had enough time to discover more of them.
+    fn is_speculation_over(&mut self) -> bool {
+        if self.store.missing_count() == 0 {
+            return false;
+        }
+        let now = Instant::now();
+        let until = *self.speculating_until.get_or_insert(now + SPECULATION_TIME_MAX.max(now - self.started));
+        now >= until || self.store.is_discovery_full()
     }
 }
 
@@ -114,6 +136,8 @@ struct Interpreter {
     discovery_script: Function,
     /// Compiled scripts, by SHA-1.
     scripts: HashMap<String, Function>,
+    /// The settings of `cjson`, which are reset for each script.
+    json_settings: json::SharedSettings,
 }
 
 /// `EVAL script numkeys [key …] [argument …]`, `EVAL_RO`
@@ -247,16 +271,17 @@ impl Interpreter {
         lua.set_global_hook(triggers, |lua, _| check_time_limit(lua))?;
         patterns::install(&lua)?;
         let sandbox = lua.load(sandbox).set_name("=sandbox").into_function()?;
+        let json_settings = json::SharedSettings::default();
         let libraries = (
             native::library(&lua)?,
-            json::library(&lua)?,
+            json::library(&lua, &json_settings)?,
             messagepack::library(&lua)?,
             bits::library(&lua)?,
             packing::library(&lua)?,
         );
         let run_in_sandbox = sandbox.call(libraries)?;
         let discovery_script = lua.load(include_str!("library.lua")).set_name("=library").call(())?;
-        Ok(Self { lua, run_in_sandbox, discovery_script, scripts: HashMap::new() })
+        Ok(Self { lua, run_in_sandbox, discovery_script, scripts: HashMap::new(), json_settings })
     }
 
     /// Compiles a script, unless it is cached, and runs it.
@@ -279,6 +304,7 @@ impl Interpreter {
     ) -> RunResult {
         // Regardless of the client's protocol, a script receives RESP2 replies until it calls `redis.setresp`.
         state.scope.protocol = Protocol::default();
+        self.json_settings.take();
         let list = |values: &[Bytes]| -> mlua::Result<Table> {
             // Create the strings one at a time: each one that Rust holds takes one of about 8,000 positions on a Lua stack.
             let table = self.lua.create_table_with_capacity(values.len(), 0)?;
@@ -300,11 +326,7 @@ impl Interpreter {
         }
         match result {
             Ok((true, value)) => (values::to_reply(&value, protocol), true),
-            Ok((false, error)) => {
-                let text = values::error_text(&error, sha, last_line);
-                let reusable = !text.contains("not enough memory");
-                (Err(CommandError::Other(text)), reusable)
-            }
+            Ok((false, error)) => (Err(CommandError::Other(values::error_text(&error, sha, last_line))), true),
             // The sandbox catches the errors of scripts, so this error comes from outside the script.
             Err(error) => {
                 (Err(CommandError::Other(format!("ERR the script failed: {}", first_line(&error)))), false)
@@ -355,19 +377,12 @@ fn first_line(error: &mlua::Error) -> String {
 /// error with `pcall`.
 fn check_time_limit(lua: &Lua) -> mlua::Result<VmState> {
     let Some(mut state) = lua.app_data_mut::<ScriptState>() else { return Ok(VmState::Continue) };
-    let may_continue = match state.store.missing_count() {
-        0 => true,
-        1..MISSING_KEYS_MAX => {
-            state.speculating_since.get_or_insert_with(Instant::now).elapsed() < SPECULATION_TIME_MAX
-        }
-        _ => false,
-    };
-    let is_late = !may_continue || state.time_limit.is_exceeded();
+    let is_late = state.is_speculation_over() || state.time_limit.is_exceeded();
     let reason = match state.stopped {
         Some(reason) => reason,
         None if is_late => TIME_LIMIT_ERROR,
         // Speculation ends soon anyway, and an interruption would lose the keys that it has found.
-        None if state.speculating_since.is_some() => return Ok(VmState::Continue),
+        None if state.speculating_until.is_some() => return Ok(VmState::Continue),
         None if state.interrupt_at.is_some_and(|at| tokio::time::Instant::now() >= at) => INTERRUPTED,
         None => return Ok(VmState::Continue),
     };
@@ -377,14 +392,25 @@ fn check_time_limit(lua: &Lua) -> mlua::Result<VmState> {
     Err(mlua::Error::runtime("stopped"))
 }
 
-/// Creates a Lua function that checks the time limit before it calls `body`.
+/// Stops the running script, because an allocation has failed.
+fn stop_for_memory(lua: &Lua) {
+    if let Some(mut state) = lua.app_data_mut::<ScriptState>() {
+        state.stopped.get_or_insert(MEMORY_LIMIT_ERROR);
+    }
+}
+
+/// Creates a Lua function that checks the time limit before it calls `body`, and stops the script if `body` runs out of memory.
 fn function<A: FromLuaMulti, R: IntoLuaMulti>(
     lua: &Lua,
     body: impl Fn(&Lua, A) -> mlua::Result<R> + MaybeSend + 'static,
 ) -> mlua::Result<Function> {
     lua.create_function(move |lua, arguments| {
         check_time_limit(lua)?;
-        body(lua, arguments)
+        let result = body(lua, arguments);
+        if matches!(result, Err(mlua::Error::MemoryError(_))) {
+            stop_for_memory(lua);
+        }
+        result
     })
 }
 

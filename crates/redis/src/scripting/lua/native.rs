@@ -1,15 +1,19 @@
 //! The Rust functions behind `redis.call` and the other functions that `sandbox.lua` offers to scripts.
 
-use super::{CHUNK_NAME, OUTPUT_BYTES_MAX, ScriptState, check_output_size, function, sha1_hex, values};
+use super::random::Rand48;
+use super::{
+    CHUNK_NAME, OUTPUT_BYTES_MAX, ScriptState, check_output_size, function, sha1_hex, stop_for_memory, values,
+};
 use crate::catalogue::subcommands;
 use crate::catalogue::table::{Access, Id, Spec};
 use crate::commands::arguments::parse_pop_timeout;
 use crate::protocol::REDIS_VERSION;
 use crate::protocol::error::CommandError;
 use crate::protocol::reply::{Protocol, Reply};
+use crate::store::CommandStore;
 use crate::transaction::command;
 use bytes::Bytes;
-use mlua::{Lua, LuaString, MultiValue, Table, Value};
+use mlua::{AppDataRefMut, Lua, LuaString, MultiValue, Table, Value};
 
 /// Maximum number of stack frames to search for the line that raised an error.
 const STACK_FRAMES_MAX: usize = 32;
@@ -37,7 +41,35 @@ pub(super) fn library(lua: &Lua) -> mlua::Result<Table> {
     };
     native.set("clock", lua.create_function(clock)?)?;
     native.set("place", lua.create_function(|lua, ()| Ok(current_line(lua)))?)?;
+    native.set("random", lua.create_function(random_fraction)?)?;
+    native.set("seed", lua.create_function(seed_random)?)?;
+    native.set("address", lua.create_function(new_address)?)?;
+    let out_of_memory = |lua: &Lua, ()| {
+        stop_for_memory(lua);
+        Ok(())
+    };
+    native.set("out_of_memory", lua.create_function(out_of_memory)?)?;
     Ok(native)
+}
+
+fn script_state(lua: &Lua) -> mlua::Result<AppDataRefMut<'_, ScriptState>> {
+    lua.app_data_mut().ok_or_else(|| mlua::Error::runtime("no script runs"))
+}
+
+/// Returns the next number of `math.random`. Unless the script has seeded the generator, the transaction's seed determines it.
+fn random_fraction(lua: &Lua, (): ()) -> mlua::Result<f64> {
+    let ScriptState { random, store, .. } = &mut *script_state(lua)?;
+    Ok(random.get_or_insert_with(|| Rand48::from_random_bits(store.random_number())).next_fraction())
+}
+
+fn seed_random(lua: &Lua, seed: i32) -> mlua::Result<()> {
+    script_state(lua)?.random = Some(Rand48::from_seed(seed));
+    Ok(())
+}
+
+/// Returns the digits of the address that `tostring` shows for another table, function or coroutine. It is the same in each run of a transaction.
+fn new_address(lua: &Lua, (): ()) -> mlua::Result<String> {
+    Ok(format!("{:012x}", script_state(lua)?.store.random_number() >> 16))
 }
 
 /// Implements `string.rep`, with a limit on the size of the result.
@@ -98,12 +130,10 @@ fn redis_call(
     lua: &Lua,
     arguments: impl ExactSizeIterator<Item = mlua::Result<Value>>,
 ) -> mlua::Result<(Value, bool)> {
-    let Some(mut state) = lua.app_data_mut::<ScriptState>() else {
-        return Err(mlua::Error::runtime("no script runs"));
-    };
+    let mut state = script_state(lua)?;
     let arguments = values::to_arguments(arguments)?;
     let reply =
-        arguments.and_then(|arguments| execute_command(&mut state, &arguments)).unwrap_or_else(Reply::from);
+        arguments.and_then(|arguments| execute_command(lua, &mut state, &arguments)).unwrap_or_else(Reply::from);
     let (failed, protocol) = (reply.is_error(), state.scope.protocol);
     drop(state);
     Ok((values::from_reply(lua, reply, protocol)?, failed))
@@ -129,7 +159,7 @@ fn permits(lua: &Lua, packed: (usize, Table)) -> mlua::Result<(bool, Option<Stri
     Ok((caller.is_none_or(|(user, database)| user.permits(database, spec, &arguments).is_ok()), None))
 }
 
-fn execute_command(state: &mut ScriptState, arguments: &[Bytes]) -> Result<Reply, CommandError> {
+fn execute_command(lua: &Lua, state: &mut ScriptState, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     let spec =
         Spec::find(&arguments[0]).ok_or(CommandError::Fixed("ERR Unknown Redis command called from script"))?;
     if !spec.accepts_arity(arguments.len()) {
@@ -159,5 +189,10 @@ fn execute_command(state: &mut ScriptState, arguments: &[Bytes]) -> Result<Reply
         }
         _ => {}
     }
-    command::execute_command(&state.store, &mut state.scope, spec, arguments)
+    let reply = command::execute_command(&state.store, &mut state.scope, spec, arguments);
+    let site = || (spec.id, current_line(lua));
+    if state.store.take_used_placeholder() {
+        return state.guesses.guess(site()).map_or(reply, Ok);
+    }
+    reply.inspect(|reply| state.guesses.record(site, reply))
 }

@@ -43,8 +43,16 @@ local function replacement_of(kind, replacement, whole, ...)
   return value
 end
 
+-- Converts an argument of `string.gsub` to a string.
+local function text_argument(position, value)
+  if type(value) ~= "string" and type(value) ~= "number" then
+    error("bad argument #" .. position .. " to 'gsub' (string expected, got " .. type(value) .. ")", 3)
+  end
+  return tostring(value)
+end
+
 function string.gsub(subject, pattern, replacement, count_max)
-  subject, pattern = tostring(subject), tostring(pattern)
+  subject, pattern = text_argument(1, subject), text_argument(2, pattern)
   local kind = type(replacement)
   if kind == "number" then kind, replacement = "string", tostring(replacement) end
   if kind ~= "string" and kind ~= "table" and kind ~= "function" then

@@ -9,15 +9,27 @@ local tonumber, tostring, type = tonumber, tostring, type
 local collectgarbage, loadstring, pcall, rawset, setfenv = collectgarbage, loadstring, pcall, rawset, setfenv
 local unpack, xpcall = unpack, xpcall
 local concat, sort = table.concat, table.sort
-local floor = math.floor
+local floor, modf, next, sub = math.floor, math.modf, next, string.sub
 
 local function raise_readonly_error()
   error("Attempt to modify a readonly table", 2)
 end
 
+local readonly_tables = {}
+
 local function readonly(library)
   -- `__metatable = false` hides the metatable from scripts, and marks the table as read-only for `base.rawset`.
-  return setmetatable({}, { __index = library, __newindex = raise_readonly_error, __metatable = false })
+  local proxy = setmetatable({}, { __index = library, __newindex = raise_readonly_error, __metatable = false })
+  readonly_tables[#readonly_tables + 1] = proxy
+  return proxy
+end
+
+-- `table.insert` ignores metatables, so a script can add elements to a read-only table. The next script must not see them.
+local function clear_readonly_tables()
+  for index = 1, #readonly_tables do
+    local proxy = readonly_tables[index]
+    for key in next, proxy do rawset(proxy, key, nil) end
+  end
 end
 
 local function fail(text)
@@ -61,7 +73,8 @@ end
 
 function redis.sha1hex(...)
   if select("#", ...) ~= 1 then fail("wrong number of arguments") end
-  return native.sha1hex(tostring((...)))
+  local text = ...
+  return native.sha1hex((type(text) == "string" or type(text) == "number") and tostring(text) or "")
 end
 
 function redis.log(...)
@@ -106,8 +119,65 @@ end
 local base = {}
 for _, name in pairs({
   "assert", "error", "getmetatable", "ipairs", "next", "pairs", "rawequal", "rawget", "select", "setmetatable", "tonumber",
-  "tostring", "type", "xpcall", "_VERSION",
+  "type", "_VERSION",
 }) do base[name] = _G[name] end
+
+-- Real addresses differ between the runs of a script, so `tostring` shows other ones. `addresses` has those of the current run.
+local ADDRESS_PREFIXES = { table = "table: 0x", ["function"] = "function: 0x", thread = "thread: 0x" }
+local WEAK_KEYS = { __mode = "k" }
+local addresses
+
+function base.tostring(...)
+  local text, value = tostring(...), ...
+  local prefix = ADDRESS_PREFIXES[type(value)]
+  if not (prefix and type(text) == "string" and sub(text, 1, #prefix) == prefix) then return text end
+  addresses = addresses or setmetatable({}, WEAK_KEYS)
+  addresses[value] = addresses[value] or prefix .. native.address()
+  return addresses[value]
+end
+
+-- Converts an argument of the function `name` to a 32-bit integer, as Redis does.
+local function integer_argument(name, position, ...)
+  local value = select(position, ...)
+  local number = tonumber(value)
+  if not number then
+    local found = select("#", ...) < position and "no value" or type(value)
+    error("bad argument #" .. position .. " to '" .. name .. "' (number expected, got " .. found .. ")", 3)
+  end
+  return bit.tobit((modf(number)))
+end
+
+-- Lua's own generator is shared by the whole process.
+function math.random(...)
+  local fraction, count = native.random(), select("#", ...)
+  if count == 0 then return fraction end
+  if count > 2 then error("wrong number of arguments", 2) end
+  local low = count == 2 and integer_argument("random", 1, ...) or 1
+  local high = integer_argument("random", count, ...)
+  if low > high then error("bad argument #" .. count .. " to 'random' (interval is empty)", 2) end
+  -- As in Redis, the size of the interval wraps around at 32 bits.
+  return floor(fraction * bit.tobit(high - low + 1)) + low
+end
+
+function math.randomseed(...)
+  native.seed(integer_argument("randomseed", 1, ...))
+end
+
+local OUT_OF_MEMORY = "not enough memory"
+
+-- Lua calls the handler for every error that a script raises, whatever its text, but not when an allocation fails.
+local function check_memory(call, ok, ...)
+  if not ok and not call.is_handled and ... == OUT_OF_MEMORY then native.out_of_memory() end
+  return ok, ...
+end
+
+function base.xpcall(body, handler)
+  local call = { is_handled = false }
+  return check_memory(call, xpcall(body, function(err)
+    call.is_handled = true
+    return handler(err)
+  end))
+end
 
 -- Returns the message of an error raised by Lua or a library.
 local function error_message(err)
@@ -126,6 +196,7 @@ function base.pcall(...)
 end
 -- string.dump would produce bytecode. The native replacement of string.rep limits the size of the result.
 string.dump, string.rep = nil, native.repeated
+string.gfind = string.gmatch
 -- Always sort with a comparison function written in Lua, so that the time limit can interrupt the sort. The built-in comparison
 -- cannot be interrupted, and is slow for long strings.
 function table.sort(list, less)
@@ -196,8 +267,12 @@ return function(script, keys, arguments)
   setfenv(script, setmetatable(environment, environment_metatable))
   base._G = environment
   local ok, result = xpcall(script, add_line)
+  -- `add_line` turns every error that the script raises into a table, so this string comes from Lua itself.
+  if not ok and result == OUT_OF_MEMORY then native.out_of_memory() end
   -- The script stays cached, but must not retain its arguments.
   setfenv(script, no_environment)
   base._G = no_environment
+  addresses = nil
+  clear_readonly_tables()
   return ok, result
 end

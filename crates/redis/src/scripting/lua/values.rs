@@ -28,6 +28,8 @@ pub(super) fn to_arguments(
         let argument = match value? {
             Value::String(text) => Bytes::copy_from_slice(&text.as_bytes()),
             Value::Integer(number) => Bytes::from(number.to_string()),
+            // Lua passes -0 as a float, and "-0" would not be a valid integer. This pattern matches both zeros.
+            Value::Number(0.0) => Bytes::from_static(b"0"),
             Value::Number(number) => Bytes::from(number.to_string()),
             _ => {
                 let message = "ERR Lua redis lib command arguments must be strings or integers";
@@ -217,7 +219,7 @@ fn bytes(text: &LuaString) -> Bytes {
 pub(super) fn error_text(error: &Value, sha: &str, last_line: usize) -> String {
     let error = match error {
         Value::Table(error) => error,
-        // The sandbox's error handler turns errors into tables. Any other value means that Lua had no memory left to call the handler.
+        // The sandbox's error handler turns errors into tables. Any other value means that the handler has failed.
         other => return format!("ERR {}; script: {sha}", other.to_string().unwrap_or_default()),
     };
     let text = |name: &str| {
