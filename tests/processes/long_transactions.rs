@@ -17,18 +17,19 @@ pub(crate) const HEAD_START: Duration = Duration::from_secs(1);
 
 /// Returns a script that locks `keys` for `time`, and then executes `body`. It stands in for a large transaction, whose duration would
 /// depend on the machine. Each run reads a new key with the next of the hash `tags`, which makes the leader run the script again.
-/// The key's name comes from `TIME`, so a run must last a millisecond.
+/// The key's name comes from `TIME`. The leader stops such a script after about 160 runs, so each run lasts a 150th of `time`.
 pub(crate) fn slow_script(keys: &[String], tags: &[String], time: Duration, body: &str) -> redis::Cmd {
     const WAIT: &str = "
         local now = redis.call('TIME')
         if now[1] + now[2] / 1e6 < tonumber(ARGV[1]) then
-            while os.clock() < 0.001 do end
+            while os.clock() < run_seconds do end
             return redis.call('GET', '{' .. ARGV[2 + now[2] % (#ARGV - 1)] .. '}' .. now[1] .. ':' .. now[2])
         end";
     // A transaction that declares only one slot is optimistic: it would run again after a conflict.
     let keys = [keys, tags].concat();
     let until = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default() + time;
-    cmd("EVAL").arg(format!("{WAIT} {body}")).arg(keys.len()).arg(keys).arg(until.as_secs_f64()).arg(tags).clone()
+    let script = format!("local run_seconds = {} {WAIT} {body}", time.as_secs_f64() / 150.0);
+    cmd("EVAL").arg(script).arg(keys.len()).arg(keys).arg(until.as_secs_f64()).arg(tags).clone()
 }
 
 /// Executes `count` runs of a race that mostly waits, several at a time.

@@ -10,6 +10,7 @@
 //! * `checkpoint`: a node restores its key counts and checksums after a crash.
 //! * `converge`: anti-entropy.
 //! * `cost`: bounds on the allocations of commands, and on the bytes that they send between nodes.
+//! * `discovery`: scripts that access keys which they have not declared.
 //! * `events`: keyspace events.
 //! * `flushed`: `FLUSHDB` and `FLUSHALL`.
 //! * `large`: large collections.
@@ -35,6 +36,7 @@ mod contention;
 mod converge;
 mod cost;
 mod databases;
+mod discovery;
 mod evacuation;
 mod events;
 mod evicting;

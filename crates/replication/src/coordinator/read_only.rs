@@ -6,6 +6,7 @@
 //! the same objects, all keys had those values at one moment between the passes.
 
 use super::Coordinator;
+use crate::transactions::RerunBudget;
 use annulus_store::{Consistency, ProgramOutcome, READ_SET_BYTES_MAX, RequestError, Snapshot, placeholder_actor};
 use bytes::Bytes;
 use dynamo::object::Object;
@@ -17,7 +18,7 @@ const CONCURRENT_READS_MAX: usize = 64;
 
 impl Coordinator {
     /// Runs a program without locks, and returns its reply. Returns `None` if it must execute as a transaction instead: because
-    /// keys have changed, because it writes, or because it reads too much.
+    /// keys have changed, because it writes, or because it reads too much or needs too many reruns.
     pub async fn run_without_locks(&self, keys: &[Bytes], program: &Bytes) -> Result<Option<Bytes>, RequestError> {
         self.transactions.check_transaction(keys)?;
         let replica = &self.quorum.replica;
@@ -26,6 +27,7 @@ impl Coordinator {
         let majority = Consistency::majority(self.quorum.installed()?.view.ring().quorums);
         // First pass: read the keys and run the program. Repeat while the program asks for keys that have not been read.
         let (mut objects, mut unread, mut bytes) = (Arc::new(BTreeMap::new()), keys.to_vec(), 0);
+        let mut reruns = RerunBudget::default();
         let reply = loop {
             for keys in unread.chunks(CONCURRENT_READS_MAX) {
                 for (key, object) in keys.iter().zip(self.read_all(keys.to_vec(), majority).await) {
@@ -50,6 +52,9 @@ impl Coordinator {
                 ProgramOutcome::Done { reply, writes } if writes.is_empty() => break reply,
                 ProgramOutcome::Done { .. } => return Ok(None),
                 ProgramOutcome::NeedsKeys(missing) => unread = missing,
+            }
+            if !reruns.try_spend(objects.len() + unread.len()) {
+                return Ok(None);
             }
         };
         // Second pass: check that no object has changed.

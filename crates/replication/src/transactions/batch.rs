@@ -8,7 +8,8 @@
 //! keys (`home.rs`), and store the batch's writes to them as *intents*. The intents take effect when the home slot writes a hidden
 //! key, the *commit record*.
 
-use super::error::{BallotError, Blocked};
+use super::discovery::{Discovery, DiscoveryError, Execution};
+use super::error::BallotError;
 use super::exactly_once::{is_abandoned, reply_without_executing};
 use super::home::Locks;
 use super::leader::{Leader, Leadership};
@@ -21,7 +22,7 @@ use crate::quorum::attempt::AttemptError;
 use crate::replica::{FlushVersion, ReplicaError};
 use crate::storage::Work;
 use annulus_proto::v1::attempt::Outcome;
-use annulus_store::{Objects, ProgramOutcome, RequestError, Snapshot, read_set_too_large, reads_too_slow};
+use annulus_store::{Objects, ProgramOutcome, RequestError, Snapshot};
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
 use dynamo::object::{Actor, Change, Object};
@@ -239,6 +240,7 @@ impl Transactions {
         let started = Instant::now();
         let needs_more_than_quorum =
             leader.acks_above_quorum(batch.requests[0].transaction.required_acks).is_some();
+        let batch_length = batch.requests.len();
         for request in &mut batch.requests {
             let known =
                 reply_without_executing(request, &leader.receipts(), &run.receipts, needs_more_than_quorum);
@@ -246,7 +248,9 @@ impl Transactions {
                 Some(reply) => reply,
                 None => {
                     let (since, bytes_before) = (Instant::now(), locks.read_bytes);
-                    let reply = self.run_one(leader, locks, &mut run, request, batch.deadline).await;
+                    let mut execution =
+                        Execution { leader, locks, run: &mut run, batch_deadline: batch.deadline, batch_length };
+                    let reply = self.run_one(&mut execution, request).await;
                     if locks.read_bytes > bytes_before + LARGE_READ_BYTES {
                         request.large_read_time += since.elapsed();
                     }
@@ -270,18 +274,17 @@ impl Transactions {
     /// Runs a transaction. Whenever it accesses keys that have not been read yet, reads those keys and reruns it.
     async fn run_one(
         &self,
-        leader: &mut Leader<'_>,
-        locks: &mut Locks<'_>,
-        run: &mut Run,
+        execution: &mut Execution<'_, '_, '_>,
         request: &mut QueuedTransaction,
-        deadline: Instant,
     ) -> Result<Reply, BallotError> {
-        let (mut keys, home) = (SmallVec::<[Bytes; 2]>::from(&request.keys[..]), locks.home());
+        let actor = execution.leader.actor();
+        let mut discovery = None;
         loop {
+            let run = &mut *execution.run;
             let outcome = match &request.transaction.body {
                 Body::Change(change) => {
                     let timestamp_mode = request.transaction.timestamp_mode;
-                    match self.run_change(run, &keys[0], change, leader.actor(), timestamp_mode) {
+                    match self.run_change(run, &request.keys[0], change, actor, timestamp_mode) {
                         Ok(outcome) => outcome,
                         Err(error) => return Ok(Err(error.into())),
                     }
@@ -289,62 +292,26 @@ impl Transactions {
                 Body::Program(program) => {
                     let deadline = request.deadline + extra_timeout(request.other_slots.len());
                     // A transaction that has discovered keys has done part of its work, and may use all its remaining time.
-                    let is_rerun = keys.len() > request.keys.len();
+                    let is_rerun = discovery.is_some();
                     let latest_start = if is_rerun { deadline } else { self.programs.latest_start(deadline) };
-                    match self.run_program(run, program, leader.actor(), latest_start).await? {
+                    match self.run_program(run, program, actor, latest_start).await? {
                         Ok(outcome) => outcome,
                         Err(error) => return Ok(Err(error.into())),
                     }
                 }
             };
-            let mut missing = match outcome {
+            let missing = match outcome {
                 ProgramOutcome::Done { reply, writes } => {
                     return Ok(run.complete(&request.transaction.delivery, reply, writes).map_err(Into::into));
                 }
-                ProgramOutcome::NeedsKeys(_) if Instant::now() >= deadline.max(locks.deadline()) => {
-                    return Ok(Err(reads_too_slow(self.quorum.limits.request_timeout).into()));
-                }
-                ProgramOutcome::NeedsKeys(_) if run.copies.has_read_too_much() => {
-                    return Ok(Err(read_set_too_large().into()));
-                }
                 ProgramOutcome::NeedsKeys(missing) => missing,
             };
-            // Large collections are split into *pages*, which are hidden keys. A program requests a page of the home slot only if
-            // the local copy is missing, or is not the version that the collection refers to.
-            if run.local_hashes.is_some() && missing.iter().any(|key| run.copies.is_local_page(key)) {
-                return Err(BallotError::CopiesDiffer);
+            let discovery = discovery.get_or_insert_with(|| Discovery::new(self, request));
+            match Box::pin(discovery.prepare_rerun(execution, request, missing)).await {
+                Ok(()) => {}
+                Err(DiscoveryError::Transaction(error)) => return Ok(Err(error.into())),
+                Err(DiscoveryError::Batch(error)) => return Err(error),
             }
-            // The program requests a page that was already read, so even a quorum lacks the right version.
-            if missing.iter().any(|key| run.copies.objects.lock().contains_key(key)) {
-                let reason = String::from("parts of a collection are missing on too many nodes");
-                return Ok(Err(RequestError::Storage(reason).into()));
-            }
-            // Only the first missing key is certainly needed; the rest are speculative. Skip speculative keys in slots where an
-            // earlier read has failed. Skip all speculative keys if the values are too large to read together.
-            missing
-                .extract_if(missing.len().min(1).., |key| request.failed_slots.contains(&slot(key)))
-                .for_each(drop);
-            self.quorum.replica.data.prefetch(missing.iter().filter(|key| slot(key) == home)).await;
-            if self.check_home_size(home, &[&keys[..], &missing[..]].concat()).is_err() {
-                missing.truncate(1);
-            }
-            if let Err(error) = self.check_home_size(home, &[&keys[..], &missing[..]].concat()) {
-                return Ok(Err(error.into()));
-            }
-            request.other_slots.extend(missing.iter().map(|key| slot(key)).filter(|&slot| slot != home));
-            match run.read(leader, locks, missing.iter().cloned().collect()).await {
-                Err(BallotError::Blocked(Blocked::TooLarge)) if missing.len() > 1 => {
-                    missing.truncate(1);
-                    run.read(leader, locks, missing.iter().cloned().collect()).await?;
-                }
-                Err(BallotError::Blocked(Blocked::Slots { slots, error: Some(_) }))
-                    if request.try_avoid_slots(&slots, &missing) =>
-                {
-                    return Err(BallotError::Blocked(Blocked::retry(slots)));
-                }
-                read => read?,
-            }
-            keys.extend(missing);
         }
     }
 

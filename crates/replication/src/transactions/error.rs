@@ -36,6 +36,8 @@ pub(super) enum Blocked {
     Slots { slots: BTreeSet<u16>, error: Option<RequestError> },
     /// The values of the keys exceed the amount that a batch may read.
     TooLarge,
+    /// A transaction has turned out to be long, and has been marked to execute alone.
+    NeedsOwnBatch,
 }
 
 impl Blocked {

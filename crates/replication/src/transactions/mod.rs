@@ -14,6 +14,7 @@
 
 mod batch;
 mod copies;
+mod discovery;
 mod error;
 mod exactly_once;
 mod handlers;
@@ -32,7 +33,9 @@ mod round;
 mod run;
 mod sender;
 mod undecided;
+mod waiting_run;
 
+pub(crate) use discovery::RerunBudget;
 pub use leaders::leader_while_disk_full;
 pub use programs::Programs;
 pub use undecided::recover_pending_transactions;
@@ -61,6 +64,7 @@ use queue::Slot;
 use sender::Sender;
 use std::fmt::Display;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
@@ -104,6 +108,8 @@ pub struct Transactions {
     pub programs: Programs,
     /// Leader state for each hash slot.
     slots: Vec<Slot>,
+    /// The ticket of the next transaction that is queued.
+    next_ticket: AtomicU64,
     /// The state of this node as a participant in the two-phase commits of other slots.
     participants: Participants,
     /// A cache of whether recent cross-slot batches have committed.
@@ -133,6 +139,7 @@ impl Transactions {
         Self {
             programs: Programs::new(programs, quorum.replica.reader().clone(), quorum.limits.request_timeout),
             slots: (0..SLOTS).map(|_| Slot::default()).collect(),
+            next_ticket: AtomicU64::new(0),
             participants: Participants::default(),
             outcomes: Outcomes::default(),
             sender: Sender::new(quorum.clone(), statistics.resent.clone()),
@@ -254,9 +261,7 @@ impl Transactions {
 
     pub(crate) fn check_transaction(&self, keys: &[Bytes]) -> Result<(), RequestError> {
         if keys.is_empty() || keys.len() > KEYS_MAX {
-            return Err(RequestError::Invalid(format!(
-                "a transaction must have 1 to {KEYS_MAX} keys. Nothing was written. Use fewer keys"
-            )));
+            return Err(too_many_keys());
         }
         keys.iter().try_for_each(|key| self.quorum.check_key(key))
     }
@@ -332,6 +337,12 @@ fn extra_timeout(slots: usize) -> Duration {
 async fn back_off(preemptions: u32) {
     let delay_max = BACKOFF * 2_u32.pow(preemptions.min(BACKOFF_DOUBLINGS_MAX));
     tokio::time::sleep(delay_max.mul_f64(rand::random())).await;
+}
+
+fn too_many_keys() -> RequestError {
+    RequestError::Invalid(format!(
+        "a transaction must have 1 to {KEYS_MAX} keys. Nothing was written. Use fewer keys"
+    ))
 }
 
 /// Returns the error for a transaction that may have committed.

@@ -34,6 +34,7 @@ use dynamo::transaction::{CommitCondition, Item, Items};
 use futures::{StreamExt, stream};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap};
+use std::ops::Range;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -75,6 +76,9 @@ struct Participant<'a> {
     age: Age,
     ended: CancellationToken,
     slots: BTreeMap<u16, HeldSlot<'a>>,
+    /// Spans the slots that the current step has read. A script may take a step for each of thousands of slots, so a step must not
+    /// visit them all.
+    slots_of_step: Range<u16>,
     /// Identifies this attempt in its intents. Set from the time that the intents are proposed until they are applied.
     condition: Option<CommitCondition>,
     /// Identifies the other attempts that have left intents in the slots. Their outcomes are unknown.
@@ -142,8 +146,15 @@ impl Transactions {
     ) {
         // Delays the removal of tombstones while the attempt may hold older values of their keys.
         let grace_period_guard = self.quorum.replica.grace_period_guard();
-        let (slots, in_doubt) = (BTreeMap::new(), Vec::new());
-        let mut participant = Participant { transactions: &self, age, ended, slots, condition: None, in_doubt };
+        let mut participant = Participant {
+            transactions: &self,
+            age,
+            ended,
+            slots: BTreeMap::new(),
+            slots_of_step: 0..0,
+            condition: None,
+            in_doubt: Vec::new(),
+        };
         while let Some((step, reply_tx)) = self.next_request(&mut requests, home_node, &participant.ended).await {
             let is_end = matches!(step, Step::End(_));
             let reply = participant.execute(step).await.unwrap_or_else(refusal_reply);
@@ -252,8 +263,11 @@ impl Participant<'_> {
         reply.now = transactions.quorum.replica.clock.now().0;
         let bytes_max = usize::try_from(slot_bytes_max).unwrap_or(usize::MAX);
         let from = if accepts_local_copies { ReadFrom::LocalCopies } else { ReadFrom::Quorum };
+        if let Some((first, last)) = keys_by_slot.keys().next().zip(keys_by_slot.keys().next_back()) {
+            self.slots_of_step = *first..last + 1;
+        }
         let mut reads = Vec::new();
-        for (&slot, held) in &mut self.slots {
+        for (&slot, held) in self.slots.range_mut(self.slots_of_step.clone()) {
             reads.extend(
                 keys_by_slot.remove(&slot).map(|keys| (slot, held.read(transactions, keys, bytes_max, from))),
             );
@@ -266,7 +280,7 @@ impl Participant<'_> {
     /// Verifies the local copies that the last step has returned, if any. Returns whether the attempt may continue.
     async fn verify_copies(&mut self, requests: &mut mpsc::Receiver<Request>) -> bool {
         let (transactions, mut reads) = (self.transactions, Vec::new());
-        for (&slot, held) in &mut self.slots {
+        for (&slot, held) in self.slots.range_mut(std::mem::take(&mut self.slots_of_step)) {
             reads.extend(held.unverified.take().map(|copies| (slot, held.verify(transactions, copies))));
         }
         let time_limit = VERIFY_TIMEOUT + extra_timeout(reads.len());
@@ -477,6 +491,7 @@ fn refusal_reply(blocked: Blocked) -> AttemptReply {
     let (slots, error) = match blocked {
         Blocked::Slots { slots, error } => (slots.into_iter().map(u32::from).collect(), error),
         Blocked::TooLarge => (Vec::new(), Some(read_set_too_large())),
+        Blocked::NeedsOwnBatch => (Vec::new(), None),
     };
     let failure = error.map(|error| Failure {
         code: failure_code(&error).into(),

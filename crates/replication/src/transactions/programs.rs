@@ -5,6 +5,7 @@
 //! If it takes too long, it is abandoned and runs again on another thread. Many short programs would have the same effect as a long
 //! one, so they take [turns](Turns).
 
+use super::waiting_run::{RuntimeClock, WaitingRun};
 use crate::storage::{Reader, Work};
 use annulus_store::{ProgramOutcome, ProgramRunner, RequestError, Snapshot};
 use bytes::Bytes;
@@ -17,6 +18,8 @@ use tokio::time::{Instant, timeout_at};
 
 /// After programs have run for this many microseconds, the runtime serves its sockets, timers and other tasks.
 const SLICE_US: u32 = 5000;
+/// Maximum number of concurrent [waiting runs](WaitingRun). Each has a thread and a Lua interpreter.
+const WAITING_RUNS_MAX: usize = 4;
 
 /// Limits how long successive programs occupy the runtime threads. They wait here instead of in the runtime's queue, where all other
 /// tasks would wait behind them.
@@ -58,6 +61,8 @@ pub struct Programs {
     program_threads: Arc<Semaphore>,
     /// The same for programs that read pages from the disk.
     reading_threads: Arc<Semaphore>,
+    /// One permit for each waiting run.
+    waiting_threads: Arc<Semaphore>,
     turns: Turns,
     request_timeout: Duration,
 }
@@ -69,6 +74,7 @@ impl Programs {
             reader,
             program_threads: Arc::new(Semaphore::new(Reader::long_program_threads())),
             reading_threads: Arc::new(Semaphore::new(Reader::TRANSACTION_THREADS)),
+            waiting_threads: Arc::new(Semaphore::new(WAITING_RUNS_MAX)),
             turns: Turns::new(Reader::long_program_threads()),
             request_timeout,
         }
@@ -113,6 +119,15 @@ impl Programs {
             runner.run_read(&program, &snapshot)
         });
         running.await
+    }
+
+    /// Starts a waiting run, unless no thread is free. It does not wait for one, because its caller holds locks that other waiting
+    /// runs may need.
+    pub(super) fn start_waiting_run(&self, program: &Bytes, snapshot: Snapshot) -> Option<WaitingRun> {
+        let permit = self.waiting_threads.clone().try_acquire_owned().ok()?;
+        let is_simulated = self.reader.engine().simulated_read_time().is_some();
+        let clock = if is_simulated { RuntimeClock::Simulated } else { RuntimeClock::Real };
+        WaitingRun::start(self.runner.clone(), program.clone(), snapshot, permit, clock).ok()
     }
 
     /// Returns the time until which a long program may wait for a thread, and can still expect to commit by `deadline`.

@@ -19,6 +19,7 @@ use parking_lot::Mutex;
 use std::collections::{BTreeSet, HashSet, VecDeque};
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -73,6 +74,12 @@ impl Queue {
         let count = batch.count();
         self.waiting.drain(..count).filter(|request| !request.reply_tx.is_closed()).collect()
     }
+
+    /// Removes a transaction, and returns whether it was still waiting.
+    fn withdraw(&mut self, ticket: u64) -> bool {
+        let index = self.waiting.iter().position(|request| request.ticket == ticket);
+        index.and_then(|index| self.waiting.remove(index)).is_some()
+    }
 }
 
 impl Transactions {
@@ -83,7 +90,26 @@ impl Transactions {
         transaction: Transaction,
     ) -> Result<Bytes, AttemptError> {
         let (time_limit, home) = (self.quorum.limits.request_timeout, slot(&keys[0]));
-        let (mut reply, mut deadline) = (pin!(self.enqueue(keys, transaction)), Instant::now() + time_limit);
+        let ticket = self.next_ticket.fetch_add(1, Relaxed);
+        let arrived = Instant::now();
+        let mut deadline = arrived + time_limit;
+        let sender_deadline = transaction.delivery.deadline;
+        let for_sender = |until: Instant| sender_deadline.map_or(until, |deadline| deadline.min(until));
+        let mut reply = pin!(self.enqueue(ticket, keys, transaction));
+        // A transaction that is still queued shortly before its timeout is withdrawn, so that its client learns that nothing was written.
+        let margin = (for_sender(deadline) - arrived) / 20;
+        let mut queued_until = Some(for_sender(deadline));
+        while let Some(until) = queued_until {
+            if let Ok(reply) = timeout_at(until - margin, &mut reply).await {
+                return reply;
+            }
+            queued_until = self.slot(home).queue.lock().busy_until.map(for_sender).filter(|later| *later > until);
+        }
+        if self.slot(home).queue.lock().withdraw(ticket) {
+            // A request that has arrived after its deadline says nothing about the load.
+            let busy = RequestError::Overloaded("the hash slot is busy with other transactions");
+            return Err(if for_sender(deadline) <= arrived { AttemptError::Retry } else { busy.into() });
+        }
         loop {
             if let Ok(reply) = timeout_at(deadline, &mut reply).await {
                 return reply;
@@ -103,6 +129,7 @@ impl Transactions {
 
     async fn enqueue(
         self: &Arc<Self>,
+        ticket: u64,
         mut keys: Vec<Bytes>,
         transaction: Transaction,
     ) -> Result<Bytes, AttemptError> {
@@ -119,6 +146,7 @@ impl Transactions {
         }
         let (reply_tx, reply) = oneshot::channel();
         let request = QueuedTransaction {
+            ticket,
             home_bytes: self.check_home_size(home, &keys)?,
             other_slots: keys.iter().map(|key| slot(key)).filter(|&slot| slot != home).collect(),
             failed_slots: BTreeSet::new(),
@@ -128,6 +156,7 @@ impl Transactions {
             deadline,
             retries: 0,
             large_read_time: Duration::ZERO,
+            divergences: 0,
             needs_own_batch: false,
             reply_tx,
             // Delays the garbage collection of tombstones. After a lost ballot, the leader needs them to find out whether the
@@ -288,6 +317,7 @@ impl Transactions {
                 requests.iter_mut().for_each(|request| request.needs_own_batch = !request.other_slots.is_empty());
                 return self.requeue(home, requests);
             }
+            Blocked::NeedsOwnBatch => return self.requeue(home, requests),
         };
         let needs_blocked_slot = |request: &QueuedTransaction| !request.other_slots.is_disjoint(&slots);
         // If no transaction is known to need one of the slots, treat them all as blocked.

@@ -27,6 +27,8 @@ pub(super) type Reply = Result<Bytes, AttemptError>;
 
 /// A transaction that waits for its result.
 pub(super) struct QueuedTransaction {
+    /// Identifies it among the transactions of this node.
+    pub(super) ticket: u64,
     pub(super) keys: Vec<Bytes>,
     /// Total size of its keys' values in the home slot.
     pub(super) home_bytes: usize,
@@ -44,7 +46,9 @@ pub(super) struct QueuedTransaction {
     pub(super) retries: u32,
     /// How long it has executed in attempts that read much data from other slots.
     pub(super) large_read_time: Duration,
-    /// Whether it gets its own batch, because it was in a batch that read too many bytes.
+    /// Number of times that it has needed new keys although a waiting run had just read all its keys.
+    pub(super) divergences: u32,
+    /// Whether it gets its own batch, because it takes long to discover its keys, or was in a batch that read too many bytes.
     pub(super) needs_own_batch: bool,
     pub(super) reply_tx: oneshot::Sender<Reply>,
     /// Delays the garbage collection of tombstones and version vector entries. If another leader preempts this one, this

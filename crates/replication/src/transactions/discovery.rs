@@ -1,0 +1,260 @@
+//! Reads the keys that a program *discovers*: those that it accesses although its transaction has not declared them.
+//!
+//! A run that lacks keys continues speculatively, and reports all keys that it would need. The leader reads them together, and runs
+//! the program again. That takes few round trips, but each rerun repeats the work of the earlier ones. If reruns find too few keys
+//! for their cost, as in a linked list, the leader starts a [waiting run](super::waiting_run) instead. The total work is therefore
+//! linear in the number of keys.
+//!
+//! Other transactions wait for the slots that the program has locked, so a program that cannot finish is stopped before they time out.
+
+use super::error::{BallotError, Blocked};
+use super::home::Locks;
+use super::leader::Leader;
+use super::request::{OTHER_SLOTS_MAX, QueuedTransaction};
+use super::run::Run;
+use super::{Body, KEYS_MAX, Transactions, extra_timeout, too_many_keys};
+use annulus_store::{READ_SET_BYTES_MAX, RequestError, Snapshot, read_set_too_large, reads_too_slow};
+use bytes::Bytes;
+use dynamo::token::slot;
+use tokio::time::Instant;
+
+/// How often the reruns of a program may access each of its keys, on average.
+const RERUNS_PER_KEY_MAX: usize = 32;
+/// How often a program may need new keys after a waiting run has read all its keys. Its keys then depend on the time.
+const DIVERGENCES_MAX: u32 = 64;
+
+/// Limits the work that the reruns of a program repeat to a multiple of its number of keys.
+#[derive(Default)]
+pub(crate) struct RerunBudget {
+    repeated_keys: usize,
+}
+
+impl RerunBudget {
+    /// Accounts for a rerun with this many keys, and returns whether it is within the budget.
+    pub(crate) fn try_spend(&mut self, keys: usize) -> bool {
+        self.repeated_keys += keys;
+        self.repeated_keys <= keys * RERUNS_PER_KEY_MAX
+    }
+}
+
+/// Why a transaction cannot discover more keys.
+pub(super) enum DiscoveryError {
+    /// The transaction fails, and its batch continues.
+    Transaction(RequestError),
+    Batch(BallotError),
+}
+
+/// The attempt of a batch in which a transaction executes.
+pub(super) struct Execution<'a, 'leader, 'locks> {
+    pub(super) leader: &'a mut Leader<'leader>,
+    pub(super) locks: &'a mut Locks<'locks>,
+    pub(super) run: &'a mut Run,
+    pub(super) batch_deadline: Instant,
+    pub(super) batch_length: usize,
+}
+
+/// The progress of a transaction in one attempt, from the first run that lacks keys.
+pub(super) struct Discovery<'a> {
+    transactions: &'a Transactions,
+    started: Instant,
+    /// Number of keys that have been read, including the declared ones.
+    key_count: usize,
+    /// Total size of their values in the home slot.
+    home_bytes: usize,
+    reruns: RerunBudget,
+    /// Set once the reruns have exceeded their budget. Slots that are locked one at a time earn no extra time.
+    waiting_deadline: Option<Instant>,
+    /// Whether a waiting run has preceded the latest run.
+    has_waited: bool,
+}
+
+impl<'a> Discovery<'a> {
+    pub(super) fn new(transactions: &'a Transactions, request: &QueuedTransaction) -> Self {
+        Self {
+            transactions,
+            started: Instant::now(),
+            key_count: request.keys.len(),
+            home_bytes: request.home_bytes,
+            reruns: RerunBudget::default(),
+            waiting_deadline: None,
+            has_waited: false,
+        }
+    }
+
+    /// Reads the keys that a run has lacked. If reruns have become too costly, also reads all keys that the next run will need.
+    pub(super) async fn prepare_rerun(
+        &mut self,
+        execution: &mut Execution<'_, '_, '_>,
+        request: &mut QueuedTransaction,
+        missing: Vec<Bytes>,
+    ) -> Result<(), DiscoveryError> {
+        request.divergences += u32::from(std::mem::take(&mut self.has_waited));
+        if request.divergences > DIVERGENCES_MAX {
+            return Err(execution.give_up(keys_keep_changing()));
+        }
+        self.read(execution, request, missing).await?;
+        if self.reruns.try_spend(self.key_count) {
+            return Ok(());
+        }
+        execution.require_own_batch(request)?;
+        let time_max = self.transactions.quorum.limits.request_timeout * 4 / 5;
+        self.waiting_deadline.get_or_insert(self.started + time_max + extra_timeout(execution.locks.len()));
+        self.read_for_waiting_run(execution, request).await
+    }
+
+    /// Starts a waiting run, and reads the keys that it requests. Does nothing if no thread is free.
+    async fn read_for_waiting_run(
+        &mut self,
+        execution: &mut Execution<'_, '_, '_>,
+        request: &mut QueuedTransaction,
+    ) -> Result<(), DiscoveryError> {
+        let Body::Program(program) = &request.transaction.body else { return Ok(()) };
+        let Run { copies, clock, newest_timestamp, .. } = &mut *execution.run;
+        let timestamper = &self.transactions.quorum.replica.timestamper;
+        let write_context =
+            timestamper.transaction_write_context(execution.leader.actor(), clock, *newest_timestamp);
+        let may_block = true;
+        copies.begin_program(may_block);
+        let snapshot = Snapshot { objects: copies.clone(), slot: Some(copies.home), write_context };
+        let Some(mut waiting_run) = self.transactions.programs.start_waiting_run(program, snapshot) else {
+            return Ok(());
+        };
+        while let Some(missing) = waiting_run.resume().await {
+            self.read(execution, request, missing).await?;
+        }
+        self.has_waited = true;
+        Ok(())
+    }
+
+    /// Reads the first of the `missing` keys, which is certainly needed, and as many of the speculative ones as is reasonable.
+    async fn read(
+        &mut self,
+        execution: &mut Execution<'_, '_, '_>,
+        request: &mut QueuedTransaction,
+        mut missing: Vec<Bytes>,
+    ) -> Result<(), DiscoveryError> {
+        let home = execution.locks.home();
+        self.check_deadline(execution)?;
+        check_pages(execution.run, &missing)?;
+        self.drop_costly_guesses(home, request, &mut missing).await;
+        self.home_bytes_with(home, &missing)?;
+        request.other_slots.extend(missing.iter().map(|key| slot(key)).filter(|&slot| slot != home));
+        let is_slow = self.started.elapsed() > self.transactions.quorum.limits.request_timeout / 10;
+        if is_slow || request.other_slots.len() > OTHER_SLOTS_MAX {
+            execution.require_own_batch(request)?;
+        }
+        match execution.read(&missing).await {
+            Err(BallotError::Blocked(Blocked::TooLarge)) if missing.len() > 1 => {
+                missing.truncate(1);
+                execution.read(&missing).await?;
+            }
+            Err(BallotError::Blocked(Blocked::Slots { slots, error: Some(_) }))
+                if request.try_avoid_slots(&slots, &missing) =>
+            {
+                return Err(BallotError::Blocked(Blocked::retry(slots)).into());
+            }
+            read => read?,
+        }
+        self.home_bytes = self.home_bytes_with(home, &missing)?;
+        self.key_count += missing.len();
+        Ok(())
+    }
+
+    fn check_deadline(&self, execution: &Execution<'_, '_, '_>) -> Result<(), DiscoveryError> {
+        let timeout = self.transactions.quorum.limits.request_timeout;
+        let now = Instant::now();
+        if self.waiting_deadline.is_some_and(|deadline| now >= deadline) {
+            return Err(execution.give_up(too_many_dependent_reads()));
+        }
+        // Leave time for the transactions that have arrived just after this one.
+        let deadline = (execution.batch_deadline - timeout / 5).max(execution.locks.deadline());
+        if now < deadline { Ok(()) } else { Err(execution.give_up(reads_too_slow(timeout))) }
+    }
+
+    /// Removes the speculative keys in slots where an earlier read has failed, and those that would exceed a limit.
+    async fn drop_costly_guesses(&self, home: u16, request: &QueuedTransaction, missing: &mut Vec<Bytes>) {
+        missing.extract_if(missing.len().min(1).., |key| request.failed_slots.contains(&slot(key))).for_each(drop);
+        missing.truncate(KEYS_MAX.saturating_sub(self.key_count).max(1));
+        self.transactions.quorum.replica.data.prefetch(missing.iter().filter(|key| slot(key) == home)).await;
+        if self.home_bytes_with(home, missing).is_err() {
+            missing.truncate(1);
+        }
+    }
+
+    /// Returns the size of the transaction's values in the home slot with these further keys, or an error if they exceed a limit.
+    fn home_bytes_with(&self, home: u16, keys: &[Bytes]) -> Result<usize, RequestError> {
+        if self.key_count + keys.len() > KEYS_MAX {
+            return Err(too_many_keys());
+        }
+        let bytes = self.home_bytes + self.transactions.check_home_size(home, keys)?;
+        if bytes > READ_SET_BYTES_MAX { Err(read_set_too_large()) } else { Ok(bytes) }
+    }
+}
+
+impl Execution<'_, '_, '_> {
+    async fn read(&mut self, keys: &[Bytes]) -> Result<(), BallotError> {
+        self.run.read(self.leader, self.locks, keys.iter().cloned().collect()).await
+    }
+
+    /// Ends a batch that has other transactions, because they would wait for this one and could not be withdrawn if they time out.
+    fn require_own_batch(&self, request: &mut QueuedTransaction) -> Result<(), BallotError> {
+        if self.batch_length == 1 {
+            return Ok(());
+        }
+        request.needs_own_batch = true;
+        Err(BallotError::Blocked(Blocked::NeedsOwnBatch))
+    }
+
+    /// Fails the transaction. If it is alone in its batch, its locks are released without a confirmation of their ballots.
+    fn give_up(&self, error: RequestError) -> DiscoveryError {
+        if self.batch_length == 1 && !self.locks.is_empty() {
+            BallotError::Blocked(Blocked::failed([], error)).into()
+        } else {
+            error.into()
+        }
+    }
+}
+
+impl From<RequestError> for DiscoveryError {
+    fn from(error: RequestError) -> Self {
+        Self::Transaction(error)
+    }
+}
+
+impl From<BallotError> for DiscoveryError {
+    fn from(error: BallotError) -> Self {
+        Self::Batch(error)
+    }
+}
+
+/// Fails if a program lacks *pages*, the hidden keys of a large collection, that this run of the batch cannot provide.
+fn check_pages(run: &Run, missing: &[Bytes]) -> Result<(), DiscoveryError> {
+    if run.copies.has_read_too_much() {
+        return Err(read_set_too_large().into());
+    }
+    // A program requests a page of the home slot only if the local copy is missing, or is not the version that the collection
+    // refers to.
+    if run.local_hashes.is_some() && missing.iter().any(|key| run.copies.is_local_page(key)) {
+        return Err(BallotError::CopiesDiffer.into());
+    }
+    // The program requests a page that was already read, so even a quorum lacks the right version.
+    if missing.iter().any(|key| run.copies.objects.lock().contains_key(key)) {
+        let reason = String::from("parts of a collection are missing on too many nodes");
+        return Err(RequestError::Storage(reason).into());
+    }
+    Ok(())
+}
+
+fn keys_keep_changing() -> RequestError {
+    RequestError::Invalid(String::from(
+        "the script accesses different keys each time it runs. Nothing was written. Do not derive the names of keys \
+         from TIME or os.clock; pass them in KEYS",
+    ))
+}
+
+fn too_many_dependent_reads() -> RequestError {
+    RequestError::Invalid(String::from(
+        "the script takes too long to find its keys one at a time. Nothing was written. Pass them in KEYS, give them \
+         the same hash tag, or process fewer in each call",
+    ))
+}
