@@ -53,7 +53,7 @@ impl Coordinator {
                 ProgramOutcome::Done { .. } => return Ok(None),
                 ProgramOutcome::NeedsKeys(missing) => unread = missing,
             }
-            if !reruns.try_spend(objects.len() + unread.len()) {
+            if !reruns.try_spend(objects.len(), &unread) {
                 return Ok(None);
             }
         };

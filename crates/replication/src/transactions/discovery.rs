@@ -13,13 +13,16 @@ use super::leader::Leader;
 use super::request::{OTHER_SLOTS_MAX, QueuedTransaction};
 use super::run::Run;
 use super::{Body, KEYS_MAX, Transactions, extra_timeout, too_many_keys};
-use annulus_store::{READ_SET_BYTES_MAX, RequestError, Snapshot, read_set_too_large, reads_too_slow};
+use annulus_store::{PageKey, READ_SET_BYTES_MAX, RequestError, Snapshot, read_set_too_large, reads_too_slow};
 use bytes::Bytes;
 use dynamo::token::slot;
 use tokio::time::Instant;
 
 /// How often the reruns of a program may access each of its keys, on average.
 const RERUNS_PER_KEY_MAX: usize = 32;
+/// A rerun for at least this many pages is free. A command reads a large collection in such batches, and a waiting run would repeat
+/// the command just as often.
+const PAGE_BATCH_MIN: usize = 8;
 /// How often a program may need new keys after a waiting run has read all its keys. Its keys then depend on the time.
 const DIVERGENCES_MAX: u32 = 64;
 
@@ -30,8 +33,12 @@ pub(crate) struct RerunBudget {
 }
 
 impl RerunBudget {
-    /// Accounts for a rerun with this many keys, and returns whether it is within the budget.
-    pub(crate) fn try_spend(&mut self, keys: usize) -> bool {
+    /// Accounts for a rerun of a program that has `known_keys` and lacks `missing`. Returns whether it is within the budget.
+    pub(crate) fn try_spend(&mut self, known_keys: usize, missing: &[Bytes]) -> bool {
+        if missing.len() >= PAGE_BATCH_MIN && missing.iter().all(|key| PageKey::from_stored(key).is_some()) {
+            return true;
+        }
+        let keys = known_keys + missing.len();
         self.repeated_keys += keys;
         self.repeated_keys <= keys * RERUNS_PER_KEY_MAX
     }
@@ -92,8 +99,9 @@ impl<'a> Discovery<'a> {
         if request.divergences > DIVERGENCES_MAX {
             return Err(execution.give_up(keys_keep_changing()));
         }
+        let may_rerun = self.reruns.try_spend(self.key_count, &missing);
         self.read(execution, request, missing).await?;
-        if self.reruns.try_spend(self.key_count) {
+        if may_rerun {
             return Ok(());
         }
         execution.require_own_batch(request)?;
@@ -136,6 +144,7 @@ impl<'a> Discovery<'a> {
         let home = execution.locks.home();
         self.check_deadline(execution)?;
         check_pages(execution.run, &missing)?;
+        missing.iter().take(1).try_for_each(|key| self.transactions.quorum.check_key(key))?;
         self.drop_costly_guesses(home, request, &mut missing).await;
         self.home_bytes_with(home, &missing)?;
         request.other_slots.extend(missing.iter().map(|key| slot(key)).filter(|&slot| slot != home));
@@ -173,7 +182,10 @@ impl<'a> Discovery<'a> {
 
     /// Removes the speculative keys in slots where an earlier read has failed, and those that would exceed a limit.
     async fn drop_costly_guesses(&self, home: u16, request: &QueuedTransaction, missing: &mut Vec<Bytes>) {
-        missing.extract_if(missing.len().min(1).., |key| request.failed_slots.contains(&slot(key))).for_each(drop);
+        let is_unreadable = |key: &mut Bytes| {
+            request.failed_slots.contains(&slot(key)) || self.transactions.quorum.check_key(key).is_err()
+        };
+        missing.extract_if(missing.len().min(1).., is_unreadable).for_each(drop);
         missing.truncate(KEYS_MAX.saturating_sub(self.key_count).max(1));
         self.transactions.quorum.replica.data.prefetch(missing.iter().filter(|key| slot(key) == home)).await;
         if self.home_bytes_with(home, missing).is_err() {
@@ -254,7 +266,7 @@ fn keys_keep_changing() -> RequestError {
 
 fn too_many_dependent_reads() -> RequestError {
     RequestError::Invalid(String::from(
-        "the script takes too long to find its keys one at a time. Nothing was written. Pass them in KEYS, give them \
+        "the transaction takes too long to find its keys one at a time. Nothing was written. Pass them in KEYS, give them \
          the same hash tag, or process fewer in each call",
     ))
 }
