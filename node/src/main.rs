@@ -57,6 +57,7 @@ fn main() -> anyhow::Result<()> {
     let output = tracing_subscriber::fmt::layer().with_ansi(use_color).with_writer(std::io::stderr);
     // Only the filter may set a maximum level. With a higher one, each disabled message of a library would be matched against the filter.
     tracing_subscriber::registry().with(output).with(filter.unwrap_or_else(default_log_filter)).init();
+    annulus_replication::invariant::count_panics();
     // A sidecar does little work, and uses less memory with a single thread.
     let threads = matches!(arguments.command, Command::Sidecar(_)).then_some(1);
     let runtime = build_runtime(threads).context("starting the runtime")?;

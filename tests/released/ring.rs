@@ -127,6 +127,7 @@ impl Drop for Ring {
             let _ = kill(pid, Signal::SIGCONT);
             let _ = self.supervisor.wait();
         }
+        annulus_tests::ring::assert_no_failure_logged(&self.dir);
     }
 }
 

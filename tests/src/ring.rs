@@ -15,7 +15,7 @@ use std::time::Duration;
 
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A running ring. When it is dropped, its supervisor is stopped with SIGTERM.
+/// A running ring. When it is dropped, its supervisor is stopped with SIGTERM, and the test fails if a node has logged a panic.
 pub struct Ring {
     /// The process that supervises the nodes.
     pub supervisor: Child,
@@ -98,6 +98,41 @@ impl Drop for Ring {
         if let Ok(None) = self.supervisor.try_wait() {
             let _ = self.stop();
         }
+        assert_no_failure_logged(self.dir.path());
+    }
+}
+
+/// Fails if the log of a node reports a panic or another failed invariant.
+///
+/// # Errors
+/// The error quotes the first report.
+pub fn check_log(path: &Path) -> anyhow::Result<()> {
+    let log = std::fs::read(path).unwrap_or_default();
+    let log = String::from_utf8_lossy(&log);
+    let is_report = |line: &str| line.contains(" panicked at ") || line.contains("an invariant has failed");
+    // The message of a panic is on the next line.
+    let report = Vec::from_iter(log.lines().skip_while(|line| !is_report(line)).take(2));
+    ensure!(report.is_empty(), "{}: {}", path.display(), report.join("\n"));
+    Ok(())
+}
+
+/// Applies [`check_log`] to all logs in the directory of a ring.
+///
+/// # Errors
+/// Returns the first error.
+pub fn check_logs(dir: &Path) -> anyhow::Result<()> {
+    let files = std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
+    files
+        .filter(|path| path.extension().is_some_and(|extension| extension == "log"))
+        .try_for_each(|log| check_log(&log))
+}
+
+/// Fails the current test if [`check_logs`] fails, unless the test is already failing.
+pub fn assert_no_failure_logged(dir: &Path) {
+    if let Err(error) = check_logs(dir)
+        && !std::thread::panicking()
+    {
+        panic!("{error}");
     }
 }
 
@@ -214,12 +249,24 @@ pub fn signal(pid: i32, signal: Signal) -> anyhow::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use super::free_ports;
+    use super::{Ring, free_ports};
     use std::collections::BTreeSet;
 
     #[test]
     fn no_two_rings_get_the_same_ports() {
         let ports: BTreeSet<u16> = (0..10).map(|_| free_ports().unwrap()).collect();
         assert_eq!(ports.len(), 10);
+    }
+
+    #[test]
+    #[should_panic(expected = "keys can be 65535 bytes in length")]
+    fn panic_in_the_log_of_a_node_fails_the_test() {
+        let dir = tempfile::tempdir().unwrap();
+        let log =
+            "INFO ready\nthread 'reader' (7) panicked at src/key.rs:42:9:\nkeys can be 65535 bytes in length\n";
+        std::fs::write(dir.path().join("node-1.log"), log).unwrap();
+        let mut supervisor = std::process::Command::new("true").spawn().unwrap();
+        supervisor.wait().unwrap();
+        drop(Ring { supervisor, dir, resp_port: 0 });
     }
 }

@@ -1,5 +1,5 @@
 //! Checks of invariants at run time. A failure is counted and logged, but never panics: all replicas receive the same input, so they
-//! would all stop together. The simulation and the fault tests fail on any failure.
+//! would all stop together. A panic elsewhere counts as a failure too.
 
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -33,6 +33,8 @@ pub enum Invariant {
     KeyLogNeverGoesBack,
     /// Each series of births is higher than the previous one.
     BirthSeriesIncrease,
+    /// No task or thread panics.
+    NoPanic,
 }
 
 /// The error for a write that would violate an invariant. Nothing was written.
@@ -68,8 +70,30 @@ impl Invariant {
     }
 }
 
+/// Counts each further panic in this process as a failure of [`Invariant::NoPanic`]. A panic ends only its own task, so it could go
+/// unnoticed otherwise. Call this once.
+pub fn count_panics() {
+    let previous_hook = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        previous_hook(panic);
+        Invariant::NoPanic.fail();
+    }));
+}
+
 /// Returns the invariants that have failed in this process, and how often.
 #[must_use]
 pub fn failures() -> BTreeMap<Invariant, u64> {
     FAILURES.lock().clone()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn panic_of_a_task_is_counted() {
+        count_panics();
+        assert!(tokio::spawn(async { panic!("deliberately") }).await.is_err());
+        assert!(failures().contains_key(&Invariant::NoPanic));
+    }
 }

@@ -1,5 +1,6 @@
 //! A test cluster in this process. Its nodes have in-memory engines, and sockets whose traffic is counted and can be blocked.
 
+use super::panics::PanicCheck;
 use annulus_node::config::Limits;
 use annulus_node::node::{self, Identity, Listeners, Resources};
 use annulus_pki::{Authority, Bundle, RingSigner, Role, Subject, UnixTime};
@@ -46,6 +47,7 @@ pub struct Cluster {
     ports: Vec<[u16; 4]>,
     /// The shutdown token and the task of each node, or `None` if it is stopped.
     running: Vec<Option<(CancellationToken, JoinHandle<()>)>>,
+    _panic_check: PanicCheck,
 }
 
 /// Indexes into a node's `ports`.
@@ -156,6 +158,7 @@ impl Cluster {
             keys: None,
             ports,
             running: (0..nodes).map(|_| None).collect(),
+            _panic_check: PanicCheck::start(),
         }
     }
 

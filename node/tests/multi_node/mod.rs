@@ -57,6 +57,7 @@ mod linearizable;
 mod listing;
 mod newer_ring;
 mod outage;
+mod panics;
 mod partitions;
 mod patches;
 mod peer_auth;

@@ -217,7 +217,7 @@ async fn flushed_value_is_not_used_if_the_leader_has_missed_the_flush() {
         sleep(LATENCY).await;
         let to_leader: Vec<_> = (0..NODES).map(|node| [node, leader]).collect();
         scenario.cut(&to_leader);
-        tokio::spawn(async move { query::<()>(&mut flusher, "FLUSHDB").await });
+        let flush = tokio::spawn(async move { query::<()>(&mut flusher, "FLUSHDB").await });
         sleep(LATENCY).await;
         for node in [second, third] {
             assert!(!scenario.ring.engines[node].get(Keyspace::Meta, b"flushed").unwrap().unwrap().is_empty());
@@ -226,6 +226,7 @@ async fn flushed_value_is_not_used_if_the_leader_has_missed_the_flush() {
         sleep(LATENCY).await;
         scenario.cut(&[]);
         assert_eq!(reply.await.unwrap(), Ok(expected), "{script}");
+        flush.await.unwrap();
     }
 }
 

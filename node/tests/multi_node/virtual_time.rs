@@ -2,6 +2,7 @@
 //! assert how long background work takes, regardless of the machine's load.
 
 use super::cluster::{CLUSTER, incarnation};
+use super::panics::PanicCheck;
 use annulus_node::config::Limits;
 use annulus_node::guest::Guest;
 use annulus_node::node::{self, Identity, Listeners, Resources};
@@ -26,7 +27,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, DuplexStream, duplex, split};
 use tokio::sync::{mpsc, watch};
-use tokio::task::JoinHandle;
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tokio_util::sync::CancellationToken;
@@ -67,7 +68,9 @@ pub struct VirtualRing {
     grpc_ports: Vec<Port>,
     peer_ports: Vec<Port>,
     http_ports: Vec<Port>,
-    running: BTreeMap<usize, (CancellationToken, JoinHandle<()>)>,
+    /// The shutdown token and the task of each running node. The tasks end with the ring, because they would fail without its ports.
+    running: BTreeMap<usize, (CancellationToken, JoinSet<()>)>,
+    _panic_check: PanicCheck,
 }
 
 /// All connections between nodes.
@@ -160,6 +163,7 @@ impl VirtualRing {
             peer_ports: (0..nodes).map(|_| Port::default()).collect(),
             http_ports: (0..nodes).map(|_| Port::default()).collect(),
             running: BTreeMap::new(),
+            _panic_check: PanicCheck::start(),
         }
     }
 
@@ -223,7 +227,7 @@ impl VirtualRing {
             (self.connector(node), self.resources(node, self.engines[node].clone(), &limits));
         let (ring, stop) = (Some(SignedRing::unsigned(to_json(ring))), CancellationToken::new());
         let run = node::run(identity, limits, listeners, connector, resources, ring, stop.clone());
-        self.running.insert(node, (stop, tokio::spawn(async move { run.await.unwrap() })));
+        self.running.insert(node, (stop, JoinSet::from_iter([async move { run.await.unwrap() }])));
     }
 
     /// Stops a node as a crash does, as far as its peers can tell: nothing more that it has sent arrives.
@@ -236,14 +240,14 @@ impl VirtualRing {
     pub async fn stop(&mut self) {
         for (stop, node) in std::mem::take(&mut self.running).into_values() {
             stop.cancel();
-            node.await.unwrap();
+            node.join_all().await;
         }
     }
 
     pub async fn stop_node(&mut self, node: usize) {
         let (stop, node) = self.running.remove(&node).unwrap();
         stop.cancel();
-        node.await.unwrap();
+        node.join_all().await;
     }
 
     /// Stops the first `count` nodes at the same time.

@@ -422,15 +422,10 @@ impl Cluster {
     /// Checks the logs, which unlike the metrics outlive the processes.
     ///
     /// # Errors
-    /// Fails if a node without a planted bug has reported a failed invariant.
+    /// Fails if a node without a planted bug has reported a panic or another failed invariant.
     pub fn check_invariants(&self) -> anyhow::Result<()> {
         for node in self.nodes.iter().filter(|_| self.planted.is_none()) {
-            let log = std::fs::read(log_path(&self.directory, &node.name)).unwrap_or_default();
-            if let Some(line) =
-                String::from_utf8_lossy(&log).lines().find(|line| line.contains("an invariant has failed"))
-            {
-                anyhow::bail!("{}: {line}", node.name);
-            }
+            annulus_tests::ring::check_log(&log_path(&self.directory, &node.name))?;
         }
         Ok(())
     }

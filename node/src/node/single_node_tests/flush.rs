@@ -238,7 +238,10 @@ async fn flush_is_timestamped_after_earlier_proposals() {
     let proposed: Arc<Mutex<Vec<(Hlc, Hlc)>>> = Arc::default();
     let log = proposed.clone();
     let responder: Responder = Arc::new(move |request: Request, peer| {
-        let Some(Operation::Paxos(paxos)) = &request.operation else { panic!("{request:?}") };
+        // The other requests repair the mock's copy.
+        let Some(Operation::Paxos(paxos)) = &request.operation else {
+            return Box::pin(async { reply::Result::Stored(Default::default()) });
+        };
         let result = match Message::decode(paxos.message.clone()).unwrap() {
             Message::AcceptIfCopiesMatch(..) => reply::Result::PaxosAnswer(Answer::CopiesDiffer.encode()),
             Message::Read { .. } => {

@@ -10,6 +10,8 @@ mod invariants;
 mod leaving;
 mod moved;
 mod omitted;
+#[path = "../../../tests/multi_node/panics.rs"]
+mod panics;
 mod read_leases;
 mod retries;
 mod scan;
@@ -33,6 +35,7 @@ use dynamo::preference::MemberIndex;
 use dynamo::ring::{PendingReplicas, Phase, Quorums, RingView, to_json};
 use dynamo::token::{HashKey, slot};
 use dynamo::transaction::{BallotNumber, BatchId, Item, Items, Message, Proposal};
+use panics::PanicCheck;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -107,6 +110,7 @@ struct TestNode {
     parts: Arc<NodeParts>,
     /// The initial ring. It does not change when a test installs another ring.
     view: RingView,
+    _panic_check: PanicCheck,
 }
 
 impl TestNode {
@@ -154,7 +158,7 @@ impl TestNode {
         let dispatcher = Dispatcher::new(parts);
         let parts = dispatcher.parts.clone();
         parts.ring.install(SignedRing::unsigned(to_json(&ring)), NO_WRITER_FENCE).await.unwrap();
-        Self { engine, dispatcher, parts, view: RingView::new(ring).unwrap() }
+        Self { engine, dispatcher, parts, view: RingView::new(ring).unwrap(), _panic_check: PanicCheck::start() }
     }
 
     /// Returns a key whose hash slot this node leads.

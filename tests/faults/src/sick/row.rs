@@ -6,6 +6,7 @@ use super::clock_probe::ClockProbe;
 use super::faults::Fault;
 use super::ring::{Control, Ring};
 use super::symptoms::{self, EXITED, Symptoms};
+use annulus_tests::ring::check_logs;
 use anyhow::{Context, ensure};
 use futures::future::{OptionFuture, join_all, try_join_all};
 use nix::sys::signal::Signal;
@@ -93,6 +94,7 @@ impl Row {
             ratios.join(" | "),
             symptoms::describe(&symptoms),
         );
+        failures.extend(check_logs(&std::env::current_dir()?).err().map(|error| error.to_string()));
         ensure!(failures.is_empty(), "{}", failures.join("; "));
         Ok(())
     }
