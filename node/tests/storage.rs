@@ -6,12 +6,13 @@
 
 use annulus_node::config::Limits;
 use annulus_replication::storage::{
-    ActorIds, Committer, DataDirectory, DirectoryError, Engine, FjallEngine, FjallOptions, Keyspace, Mutation,
-    ScanRange, StorageError,
+    ActorIds, Committer, DataDirectory, DirectoryError, Engine, EngineError, FjallEngine, FjallOptions, Keyspace,
+    MemoryEngine, Mutation, ScanRange, StorageError,
 };
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead, BufReader, Write};
+use std::ops::ControlFlow;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
@@ -280,6 +281,31 @@ fn empty_or_oversized_key_is_an_error() {
         if is_accepted {
             assert_eq!(engine.get(Keyspace::Data, &key).unwrap().unwrap(), "v");
         }
+    }
+}
+
+#[test]
+fn read_of_an_oversized_key_is_an_error() {
+    let directory = tempfile::tempdir().unwrap();
+    let fjall = FjallEngine::open(directory.path(), &options()).unwrap();
+    let (long, error) = (Bytes::from(vec![1; 65_536]), Some(EngineError::KeyLength { bytes: 65_536 }));
+    let ranges = [
+        ScanRange { first: long.clone(), ..ScanRange::everything() },
+        ScanRange { until: Some(long.clone()), ..ScanRange::everything() },
+        ScanRange { after: Some(long.clone()), ..ScanRange::everything() },
+    ];
+    for engine in [&fjall as &dyn Engine, &MemoryEngine::new()] {
+        // An empty tree is not searched.
+        engine.commit(&[Mutation::Put { space: Keyspace::Data, key: key(1, 1), value: Bytes::new() }]).unwrap();
+        assert_eq!(engine.get(Keyspace::Data, &long).err(), error);
+        for range in &ranges {
+            assert_eq!(engine.scan(Keyspace::Data, range, 1, 1).err(), error);
+            assert_eq!(engine.visit(Keyspace::Data, range, &mut |_, _| ControlFlow::Continue(())).err(), error);
+            assert_eq!(engine.snapshot(Keyspace::Data, range).err(), error);
+        }
+        let snapshot = engine.snapshot(Keyspace::Data, &ScanRange::everything()).unwrap();
+        assert_eq!(snapshot.get(&long).err(), error);
+        assert_eq!(snapshot.visit(Some(&long), &mut |_, _| ControlFlow::Continue(())).err(), error);
     }
 }
 

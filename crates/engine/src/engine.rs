@@ -134,6 +134,11 @@ impl ScanRange {
         Self { first: Bytes::copy_from_slice(prefix), until, after: None }
     }
 
+    /// Checks that no bound is longer than a key can be.
+    pub(super) fn check(&self) -> Result<(), EngineError> {
+        [&self.first].into_iter().chain(&self.until).chain(&self.after).try_for_each(|bound| check_read_key(bound))
+    }
+
     /// Returns the part of this range that a keyspace occupies in its tree.
     pub(super) fn within(&self, space: Keyspace) -> Self {
         let (mut range, index_start) = (self.clone(), Bytes::from_static(&[INDEX_PREFIX]));
@@ -262,7 +267,8 @@ pub enum EngineError {
 
 /// An ordered key-value store whose commits survive power loss.
 ///
-/// All calls are blocking. A commit blocks until the disk has synced it.
+/// All calls are blocking. A commit blocks until the disk has synced it. A read, also of a snapshot, fails with
+/// [`EngineError::KeyLength`] if its key or a bound of its range is longer than [`KEY_BYTES_MAX`].
 pub trait Engine: Send + Sync + 'static {
     /// Returns the value of a key.
     ///
@@ -392,10 +398,12 @@ pub trait RangeSnapshot: Send + Sync {
 /// In-memory engines use a full copy as their snapshot.
 impl RangeSnapshot for BTreeMap<Bytes, Bytes> {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        check_read_key(key)?;
         Ok(Self::get(self, key).cloned())
     }
 
     fn visit(&self, after: Option<&Bytes>, visitor: &mut Visitor<'_>) -> Result<(), EngineError> {
+        after.map_or(Ok(()), |after| check_read_key(after))?;
         let from = after.map_or(Bound::Unbounded, Bound::Excluded);
         let _ = self.range::<Bytes, _>((from, Bound::Unbounded)).try_for_each(|(key, value)| visitor(key, value));
         Ok(())
@@ -410,4 +418,9 @@ pub fn check_keys(changes: &[Mutation]) -> Result<(), EngineError> {
     let invalid =
         changes.iter().map(|change| change.key().len()).find(|bytes| !(1..=KEY_BYTES_MAX).contains(bytes));
     invalid.map_or(Ok(()), |bytes| Err(EngineError::KeyLength { bytes }))
+}
+
+/// Checks the length of a key that is read. fjall would panic on a longer one.
+pub(super) fn check_read_key(key: &[u8]) -> Result<(), EngineError> {
+    if key.len() > KEY_BYTES_MAX { Err(EngineError::KeyLength { bytes: key.len() }) } else { Ok(()) }
 }

@@ -9,7 +9,7 @@ use crate::compaction::{self, Compactions};
 use crate::corruption::{self, OpenError};
 use crate::engine::{
     DiskSpace, DiskUsage, Engine, EngineError, Keyspace, LiveData, LiveDataReport, Mutation, Page, RangeSnapshot,
-    ScanRange, Visitor, check_keys,
+    ScanRange, Visitor, check_keys, check_read_key,
 };
 use crate::headroom::{HEADROOM_BYTES, TableFiles, free_bytes, update_ballast_file};
 use crate::last_sync::LastSync;
@@ -215,6 +215,7 @@ impl FjallEngine {
 
 impl Engine for FjallEngine {
     fn get(&self, space: Keyspace, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        check_read_key(key)?;
         Ok(self.store.get(space, key)?.map(to_bytes))
     }
 
@@ -249,6 +250,7 @@ impl Engine for FjallEngine {
     }
 
     fn snapshot(&self, space: Keyspace, range: &ScanRange) -> Result<Box<dyn RangeSnapshot>, EngineError> {
+        range.check()?;
         Ok(Box::new(PinnedRange::new(&self.store, space, range)))
     }
 

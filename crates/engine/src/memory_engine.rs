@@ -1,7 +1,9 @@
 //! An in-memory storage engine for tests and simulation. A test can restart a node with the same engine, so that the data survives as
 //! it would on a disk.
 
-use super::engine::{DiskSpace, Engine, EngineError, Keyspace, Mutation, Page, ScanRange, check_keys};
+use super::engine::{
+    DiskSpace, Engine, EngineError, Keyspace, Mutation, Page, ScanRange, check_keys, check_read_key,
+};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -162,6 +164,7 @@ impl MemoryEngine {
 
 impl Engine for MemoryEngine {
     fn get(&self, space: Keyspace, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        check_read_key(key)?;
         let mut state = self.0.lock();
         let value = state.spaces.of(space).get(key).cloned();
         state.read_bytes += value.as_ref().map_or(0, Bytes::len) as u64;
@@ -191,6 +194,7 @@ impl Engine for MemoryEngine {
         items_max: usize,
         bytes_max: usize,
     ) -> Result<Page, EngineError> {
+        range.check()?;
         let mut state = self.0.lock();
         let page = state.spaces.scan(space, range, items_max, bytes_max);
         let scanned = &mut state.scanned[space as usize];

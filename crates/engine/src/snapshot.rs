@@ -4,7 +4,7 @@
 //! flushed memtable stays in memory. A [`PinnedRange`] therefore does not hold a fjall snapshot. Instead, it pins the current
 //! *version* of each tree in its range: the memtables and tables that the tree has when the `PinnedRange` is created.
 
-use crate::engine::{EngineError, Keyspace, RangeSnapshot, ScanRange, Visitor};
+use crate::engine::{EngineError, Keyspace, RangeSnapshot, ScanRange, Visitor, check_read_key};
 use crate::layout::SplitBoundary;
 use crate::store::Store;
 use bytes::Bytes;
@@ -66,6 +66,7 @@ impl PinnedRange {
 
 impl RangeSnapshot for PinnedRange {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        check_read_key(key)?;
         let has_key =
             |part: &ScanRange| part.first <= *key && part.until.as_ref().is_none_or(|until| *until > *key);
         let Some((_, read)) = self.parts.iter().find(|(part, _)| has_key(part)) else { return Ok(None) };
@@ -84,6 +85,7 @@ impl RangeSnapshot for PinnedRange {
     fn visit(&self, after: Option<&Bytes>, visitor: &mut Visitor<'_>) -> Result<(), EngineError> {
         for (part, read) in &self.parts {
             let rest = ScanRange { after: after.or(part.after.as_ref()).cloned(), ..part.clone() };
+            rest.check()?;
             let Some((from, until)) = rest.bounds() else { continue };
             for entry in read((from.cloned(), until.cloned())) {
                 let entry = entry.map_err(|error| self.store.handle_read_error(&error.into()))?;

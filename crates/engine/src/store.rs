@@ -180,6 +180,7 @@ impl Store {
         range: &ScanRange,
         mut visitor: impl FnMut(UserKey, UserValue) -> ControlFlow<()>,
     ) -> Result<(), EngineError> {
+        range.check()?;
         // Only `Keyspace::Data` has shards.
         let unsplit = SplitBoundary::START;
         let boundary = if space == Keyspace::Data { &view.boundary } else { &unsplit };

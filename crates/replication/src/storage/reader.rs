@@ -142,7 +142,14 @@ impl Reader {
     /// # Errors
     /// Fails if the engine cannot be read.
     pub fn get(&self, space: Keyspace, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        self.measure(|| self.0.engine.get(space, key).inspect_err(|_| self.0.latency.record_failure()))
+        self.measure(|| self.0.engine.get(space, key).inspect_err(|error| self.record_failure(error)))
+    }
+
+    /// Counts a failed read against the health of the disk, unless the request was at fault.
+    fn record_failure(&self, error: &EngineError) {
+        if !matches!(error, EngineError::KeyLength { .. }) {
+            self.0.latency.record_failure();
+        }
     }
 
     fn measure<T>(&self, read: impl FnOnce() -> T) -> T {
@@ -221,6 +228,7 @@ impl Reader {
 #[cfg(target_os = "linux")]
 mod tests {
     use super::*;
+    use crate::storage::latency::LatencySampler;
     use annulus_engine::{FjallEngine, FjallOptions};
 
     fn open() -> (tempfile::TempDir, Reader) {
@@ -245,6 +253,13 @@ mod tests {
         reader.0.score.store(0, Relaxed);
         reader.measure(|| std::thread::sleep(2 * DELAY_TOLERATED));
         assert_eq!(reader.0.score.load(Relaxed), SICK_DISK_SCORE);
+    }
+
+    #[test]
+    fn oversized_key_does_not_mark_the_disk_as_failing() {
+        let (_directory, reader) = open();
+        assert!(reader.get(Keyspace::Data, &[0; 70_000]).is_err());
+        assert!(!LatencySampler::default().sample(reader.latency()).has_failed);
     }
 
     #[test]
