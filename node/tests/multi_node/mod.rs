@@ -71,6 +71,7 @@ mod round_trips;
 mod scans;
 mod scripts;
 mod sender;
+mod sibling_limits;
 mod siblings;
 mod siblings_api;
 mod sick;

@@ -26,6 +26,7 @@ mod hidden;
 mod legacy;
 mod prune;
 mod shown;
+mod sibling_limits;
 mod siblings;
 mod structure_codec;
 mod visible;
@@ -35,6 +36,7 @@ pub use codec::CodecError;
 pub(crate) use codec::{Reader, VERSION, put_actor, put_bytes, put_varint};
 pub use context::{Context, ContextError};
 pub use shown::Shown;
+pub use sibling_limits::SiblingLimits;
 pub use siblings::Object;
 pub use visible::{
     FieldExpiry, Kind, Visible, pack_expiring_hash, pack_string, pack_tree, packed, strip_marker, unpack_tree,

@@ -10,13 +10,13 @@ use crate::storage::{Purpose, RollbackMark, Submitted};
 use annulus_store::{Causality, Write, Written};
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
-use dynamo::object::{Actor, Context, Dot, Object, Payload, Value};
+use dynamo::object::{Actor, Context, Dot, Object, Payload, SiblingLimits, Value};
 use dynamo::ring::DATA_LEVEL_MARKED_OVERWRITES;
 use dynamo::timestamping::TimestampMode;
 use dynamo::token::Token;
 use std::sync::atomic::Ordering;
 
-/// A coordinator adds no sibling beyond this size of its copy. Concurrent writes can still make the merged object larger.
+/// A coordinator lets the values of a key grow to this total size. Concurrent writes can still make the merged object larger.
 const SIBLINGS_BYTES_MAX: usize = 32 << 20;
 
 /// The result of coordinating a write.
@@ -148,8 +148,10 @@ impl ObjectStore {
             write.causality == Causality::Overwrite && self.ring.data_level() >= DATA_LEVEL_MARKED_OVERWRITES;
         let value =
             Value { timestamp, expires_at_ms: write.expires_at_ms, payload: write.payload.clone(), is_overwrite };
+        let trimmed = context.as_ref().and_then(|_| self.make_room(key, before, &write.payload, now_ms));
+        let before = trimmed.as_ref().unwrap_or(before);
         let actor = match token {
-            Some(token) => self.actors.actor_for_write(token, stored, context.as_ref()),
+            Some(token) => self.actors.actor_for_write(token, stored.and(Some(before)), context.as_ref()),
             None if is_overwrite => self.actors.new_actor().blind(),
             None => self.actors.new_actor(),
         };
@@ -157,17 +159,28 @@ impl ObjectStore {
             None => (before.overwrite(actor, value), before.context()),
             Some(context) => (before.put(actor, &context, value), context),
         };
-        let (siblings, encoded) = (object.sibling_count(), object.encode());
-        let is_over_limit = siblings > self.siblings_max || (siblings > 1 && encoded.len() > SIBLINGS_BYTES_MAX);
-        // Concurrent coordinators can exceed the limits together. A write that merges some of the siblings is then still accepted.
-        if is_over_limit && siblings >= before.sibling_count() {
-            self.siblings_refused.fetch_add(1, Ordering::Relaxed);
-            return Err(ReplicaError::TooManySiblings { siblings: before.sibling_count() });
+        // A deletion is never refused. At the limits, it replaces the earlier deletions.
+        if trimmed.is_some() && write.payload != Payload::Tombstone {
+            self.sibling_limits().check_put(before, &object, now_ms).map_err(|siblings| {
+                self.siblings_refused.fetch_add(1, Ordering::Relaxed);
+                ReplicaError::TooManySiblings { siblings }
+            })?;
         }
         let counter = object.counter_of(actor);
         Invariant::WriteRaisesCounter.require(counter > before.counter_of(actor))?;
         let context = replaced.after_write(Dot { actor, counter });
-        Ok(CoordinatedWrite { object, encoded, written: Written { timestamp, context, existed } })
+        Ok(CoordinatedWrite { encoded: object.encode(), object, written: Written { timestamp, context, existed } })
+    }
+
+    fn sibling_limits(&self) -> SiblingLimits {
+        SiblingLimits { count_max: self.siblings_max, bytes_max: SIBLINGS_BYTES_MAX }
+    }
+
+    /// If an object is at the limits for siblings, returns it without those that are flushed or obsolete. Below the limits they stay, so
+    /// that one node with a wrong clock does not destroy values.
+    fn make_room(&self, key: &[u8], object: &Object, added: &Payload, now_ms: u64) -> Option<Object> {
+        let trim = || self.flushes.without_flushed(key, object.clone()).with_room_for(added, now_ms);
+        self.sibling_limits().are_reached(object, added).then(trim)
     }
 }
 
