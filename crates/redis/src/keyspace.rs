@@ -197,6 +197,29 @@ impl<'a> Store<'a> {
         self.inner.put_all(writes, self.scope.consistency).await
     }
 
+    /// Returns the result of a command from those of its independent writes. An error says if other writes have taken effect.
+    pub(crate) fn combine_results<E: Into<CommandError>>(
+        &self,
+        results: impl IntoIterator<Item = Result<(), E>>,
+    ) -> Result<(), CommandError> {
+        let mut has_written = false;
+        let mut failure: Option<CommandError> = None;
+        for result in results {
+            match result.map_err(Into::into) {
+                Ok(()) => has_written = true,
+                // An error that promises that nothing was written must not hide one that does not.
+                Err(error) if failure.is_none() || error.is_outcome_unknown() => failure = Some(error),
+                Err(_) => {}
+            }
+        }
+        match failure {
+            None => Ok(()),
+            // A program undoes the writes of a failed command.
+            Some(error) if has_written && !self.is_program() => Err(error.into_partial()),
+            Some(error) => Err(error),
+        }
+    }
+
     /// Deletes a key, superseding all values that the coordinating replica has.
     pub(crate) async fn delete(&self, key: Bytes) -> Result<Written, RequestError> {
         self.delete_stored(self.stored_key(&key)).await

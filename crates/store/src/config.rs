@@ -9,7 +9,7 @@ pub const WRITE_LIFETIME: Duration = Duration::from_secs(6);
 /// Limits on everything that could grow. Every queue, buffer and request of a node is bounded by one of these.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Maximum key length, in bytes.
+    /// Maximum key length, in bytes. In databases other than 0, it is up to 7 bytes lower.
     pub key_bytes_max: usize,
     /// Maximum value length, in bytes.
     pub value_bytes_max: usize,

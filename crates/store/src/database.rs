@@ -20,6 +20,8 @@ pub struct Database(u8);
 impl Database {
     /// Number of databases that clients can select, as in Redis.
     pub const COUNT: u8 = 16;
+    /// Maximum number of bytes by which a stored key is longer than the client's key.
+    pub const ENCODING_BYTES_MAX: usize = PREFIX.len() + 3;
     /// The internal database for scripts, invisible to clients.
     pub const SCRIPTS: Self = Self(Self::COUNT);
     /// The internal database for the *pages* into which large collections are split, invisible to clients.
@@ -70,7 +72,7 @@ impl Database {
         // Wrap a key that has no hash tag in braces, so that the whole key becomes the tag and the prefix does not change its slot.
         // That does not work for a key that is empty or contains `}`. Such a key gets an unrelated slot.
         let needs_braces = hash_tag(key).is_none() && !key.is_empty() && !key.contains(&b'}');
-        let mut stored = BytesMut::with_capacity(key.len() + PREFIX.len() + 3);
+        let mut stored = BytesMut::with_capacity(key.len() + Self::ENCODING_BYTES_MAX);
         stored.put_slice(&PREFIX);
         stored.put_u8(self.0 | if needs_braces { IN_BRACES } else { 0 });
         if needs_braces {

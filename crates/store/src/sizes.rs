@@ -1,7 +1,8 @@
-//! The size limits of transactions and objects.
+//! The size limits of keys, values, transactions and objects.
 
 use super::{PageKey, RequestError};
 use crate::config::Limits;
+use crate::database::Database;
 use bytes::Bytes;
 use dynamo::object::{Object, Payload, Refusal};
 use dynamo::token::slot;
@@ -24,6 +25,38 @@ pub const PATH_BYTES_MAX: usize = 7 << 20;
 
 /// What a client can do about a transaction that exceeds a limit. A single command may be a transaction too.
 const SIZE_REMEDY: &str = "Use fewer or smaller values in each command, script or MULTI";
+
+impl Limits {
+    /// Checks the length of a stored key.
+    ///
+    /// # Errors
+    /// Fails with [`RequestError::KeyTooLong`]. Its numbers describe the client's key, without the encoding of its database.
+    pub fn check_key(&self, stored: &Bytes) -> Result<(), RequestError> {
+        if stored.len() <= self.key_bytes_max {
+            return Ok(());
+        }
+        let bytes = Database::decode_key(stored).1.len();
+        Err(RequestError::KeyTooLong { bytes, bytes_max: self.key_bytes_max.saturating_sub(stored.len() - bytes) })
+    }
+
+    /// Checks the size of a value.
+    ///
+    /// # Errors
+    /// Fails with [`RequestError::ValueTooLong`].
+    pub fn check_value(&self, bytes: usize) -> Result<(), RequestError> {
+        let bytes_max = self.value_bytes_max;
+        if bytes > bytes_max { Err(RequestError::ValueTooLong { bytes, bytes_max }) } else { Ok(()) }
+    }
+
+    /// Checks the stored key and the value of a write.
+    ///
+    /// # Errors
+    /// Fails like [`Self::check_key`] and [`Self::check_value`].
+    pub fn check_write(&self, stored: &Bytes, payload: &Payload) -> Result<(), RequestError> {
+        self.check_key(stored)?;
+        if let Payload::Bytes(value) = payload { self.check_value(value.len()) } else { Ok(()) }
+    }
+}
 
 /// Checks the size of a transaction's writes, and returns it.
 ///

@@ -2,6 +2,9 @@
 //! Other requests go to a *service*, such as Pub/Sub or client tracking. This file handles requests from clients, and `peer_requests`
 //! handles requests from other nodes.
 //!
+//! The requests of both front ends pass through this file, which checks their keys and values against the [`Limits`] before the
+//! coordinator uses them.
+//!
 //! The [`Policy`] has the cluster's read-only and eviction settings.
 
 mod peer_requests;
@@ -19,15 +22,17 @@ use annulus_redis::database::{Database, ScanFilter};
 use annulus_redis::hot_keys::HotKeys;
 use annulus_redis::script_cache::{Digest, ScriptCache};
 use annulus_redis::store::{
-    AwaitedKey, CommandStore, Consistency, Found, Health, KeyValue, Overview, ProgramOutcome, ReadOutcome,
-    RequestError, ScanPage, Snapshot, WaitPosition, Write, Written,
+    AwaitedKey, CommandStore, Consistency, Found, Health, KeyValue, OPERATIONS_MAX, Overview, ProgramOutcome,
+    ReadOutcome, RequestError, ScanPage, Snapshot, WaitPosition, Write, Written,
 };
 use annulus_redis::watchers::Watchers;
 use annulus_replication::coordinator::Coordinator;
+use annulus_replication::replica::split_storage_key;
 use bytes::Bytes;
 use dynamo::object::{Change, Object, Outcome, Value};
 use dynamo::ring::{DATA_LEVEL_1, Policy, RingView};
 use futures::future::{BoxFuture, FutureExt};
+use futures::stream::{self, StreamExt};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -69,19 +74,29 @@ impl Dispatcher {
             parts: Arc::new(parts),
         })
     }
+
+    fn check_keys(&self, keys: &[Bytes]) -> Result<(), RequestError> {
+        keys.iter().try_for_each(|key| self.limits().check_key(key))
+    }
 }
 
 #[tonic::async_trait]
 impl CommandStore for Dispatcher {
     async fn get(&self, key: Bytes, options: Consistency) -> Result<Object, RequestError> {
+        self.limits().check_key(&key)?;
         self.coordinator.read(key, options).await
     }
 
     async fn get_all(&self, keys: Vec<Bytes>, options: Consistency) -> Vec<Result<Object, RequestError>> {
-        self.coordinator.read_all(keys, options).await
+        if self.check_keys(&keys).is_ok() {
+            return self.coordinator.read_all(keys, options).await;
+        }
+        // Only the invalid keys fail.
+        stream::iter(keys).map(|key| self.get(key, options)).buffered(OPERATIONS_MAX).collect().await
     }
 
     async fn put(&self, key: Bytes, write: Write, options: Consistency) -> Result<Written, RequestError> {
+        self.limits().check_write(&key, &write.payload)?;
         self.coordinator.write(&key, &write, options).await
     }
 
@@ -90,10 +105,17 @@ impl CommandStore for Dispatcher {
         writes: Vec<(Bytes, Write)>,
         options: Consistency,
     ) -> Vec<Result<Written, RequestError>> {
-        self.coordinator.write_all(&writes, options).await
+        if writes.iter().all(|(key, write)| self.limits().check_write(key, &write.payload).is_ok()) {
+            return self.coordinator.write_all(&writes, options).await;
+        }
+        // Only the invalid writes fail.
+        let puts = stream::iter(writes).map(|(key, write)| self.put(key, write, options));
+        puts.buffered(OPERATIONS_MAX).collect().await
     }
 
     async fn change(&self, key: Bytes, change: Change, options: Consistency) -> Result<Outcome, RequestError> {
+        self.limits().check_key(&key)?;
+        self.limits().check_value(change.bytes())?;
         self.coordinator.transactions.change(key, change, options).await
     }
 
@@ -129,10 +151,12 @@ impl CommandStore for Dispatcher {
 #[tonic::async_trait]
 impl KeyValue for Dispatcher {
     fn try_get(&self, key: &Bytes, options: Consistency) -> Option<Object> {
+        self.limits().check_key(key).ok()?;
         self.coordinator.try_read(key, options)
     }
 
     async fn find(&self, key: Bytes, options: Consistency) -> Result<Found, RequestError> {
+        self.limits().check_key(&key)?;
         self.coordinator.find(key, options).await
     }
 
@@ -142,6 +166,7 @@ impl KeyValue for Dispatcher {
         options: Consistency,
         command: &dyn Fn() -> Bytes,
     ) -> Option<BoxFuture<'_, Result<ReadOutcome, RequestError>>> {
+        self.limits().check_key(&key).ok()?;
         let is_remote = !self.coordinator.is_replica_of(&key);
         is_remote.then(|| self.coordinator.execute_read(key, options, command()).boxed())
     }
@@ -161,6 +186,7 @@ impl KeyValue for Dispatcher {
         program: Bytes,
         options: Consistency,
     ) -> Result<Bytes, RequestError> {
+        self.check_keys(&keys)?;
         self.coordinator.transactions.transact(keys, program, options).await
     }
 
@@ -170,6 +196,7 @@ impl KeyValue for Dispatcher {
         program: Bytes,
         options: Consistency,
     ) -> Result<Bytes, RequestError> {
+        self.check_keys(&keys)?;
         match self.coordinator.quorum.with_timeout(self.coordinator.run_without_locks(&keys, &program)).await? {
             Some(reply) => Ok(reply),
             // The program needs locks, for example because it writes, or because its keys changed while it read them.
@@ -239,6 +266,8 @@ impl KeyValue for Dispatcher {
         values: &[Value],
         options: Consistency,
     ) -> Result<(), RequestError> {
+        self.limits().check_key(key)?;
+        values.iter().try_for_each(|value| self.limits().check_write(key, &value.payload))?;
         self.coordinator.put_siblings(key, replaced, values, options).await
     }
 
@@ -250,6 +279,9 @@ impl KeyValue for Dispatcher {
         filter: &ScanFilter,
         options: Consistency,
     ) -> Result<ScanPage, RequestError> {
+        if let Some((_, key)) = after.as_ref().and_then(split_storage_key) {
+            self.limits().check_key(&key)?;
+        }
         self.coordinator.scan(partition, after, items_max, filter, options).await
     }
 

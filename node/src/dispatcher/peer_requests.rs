@@ -26,7 +26,7 @@ impl RequestHandler for Dispatcher {
         // `placement_epoch` is the version of the key's replica list that the sender used.
         let Request { key, placement_epoch, supports_lease_holders, operation, .. } = request;
         let coordinator @ Coordinator { quorum, transactions } = &self.coordinator;
-        if let Err(error) = quorum.check_key(&key) {
+        if let Err(error) = self.parts.limits.check_key(&key) {
             return Box::pin(std::future::ready(Handled::Done(invalid_request(error))));
         }
         // The frequent requests have futures of their own, which are smaller than that of `execute`.

@@ -15,6 +15,7 @@
 //! * `flushed`: `FLUSHDB` and `FLUSHALL`.
 //! * `large`: large collections.
 //! * `patches`: proposals that carry the difference from the stored object.
+//! * `routes`: a command does the same alone, in a pipeline, in `MULTI` and in a script.
 //! * `stall`: a joining node copies from a replica that stops responding.
 //! * `streams`: the streams that carry requests between nodes, not Redis streams.
 //! * `summaries`: reads for which replicas return a hash or a reply instead of the object.
@@ -27,6 +28,7 @@ mod backlog;
 mod blocked;
 mod bystanders;
 mod caching;
+mod calls;
 mod checkpoint;
 mod claims;
 mod clocks;
@@ -53,11 +55,13 @@ mod large;
 mod large_objects;
 mod large_replies;
 mod leaving;
+mod limits;
 mod linearizable;
 mod listing;
 mod newer_ring;
 mod outage;
 mod panics;
+mod partial_writes;
 mod partitions;
 mod patches;
 mod peer_auth;
@@ -68,6 +72,7 @@ mod rebalancing;
 mod restored_siblings;
 mod rollout;
 mod round_trips;
+mod routes;
 mod scans;
 mod scripts;
 mod sender;

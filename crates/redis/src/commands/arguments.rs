@@ -1,6 +1,7 @@
 //! Argument parsers that several command modules share.
 
-use crate::catalogue::table::Id;
+use crate::catalogue::table::{Id, Spec};
+use crate::config::Limits;
 use crate::database::Database;
 use crate::protocol::error::CommandError;
 use crate::protocol::parse::{integer, parse_timeout_seconds};
@@ -36,4 +37,18 @@ impl EntryId {
         };
         Ok(Self { ms: ms.parse().map_err(|_| INVALID_ID)?, sequence })
     }
+}
+
+/// Checks the lengths of all keys of a command, so that it cannot fail on one of them after it has used the others.
+pub(crate) fn check_keys(
+    limits: &Limits,
+    database: Database,
+    spec: &Spec,
+    arguments: &[Bytes],
+) -> Result<(), CommandError> {
+    let is_short = |argument: &Bytes| argument.len() + Database::ENCODING_BYTES_MAX <= limits.key_bytes_max;
+    if arguments.iter().all(is_short) {
+        return Ok(());
+    }
+    Ok(spec.keys_of(arguments).try_for_each(|key| limits.check_key(&database.stored_key(key)))?)
 }

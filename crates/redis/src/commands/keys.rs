@@ -24,20 +24,15 @@ pub(crate) async fn delete(store: &Store<'_>, keys: &[Bytes]) -> Result<Reply, C
     outcome.map(|()| Reply::count(deleted.len()))
 }
 
-/// Deletes each key independently. Returns the keys that existed, and the first error.
+/// Deletes each key independently. Returns the keys that existed, and the result of the command.
 pub(crate) async fn delete_each(store: &Store<'_>, keys: &[Bytes]) -> (HashSet<Bytes>, Result<(), CommandError>) {
     let keys: Vec<Bytes> = keys.iter().cloned().collect::<HashSet<_>>().into_iter().collect();
     // Writing the value `None` deletes a key.
     let (deletions, expires_at_ms) = (keys.clone().into_iter().map(|key| (key, None)), None);
     let results = store.overwrite_all(deletions, expires_at_ms).await;
-    let (mut deleted, mut outcome) = (HashSet::new(), Ok(()));
-    for (key, result) in keys.into_iter().zip(results) {
-        match result {
-            Ok(written) => deleted.extend(written.existed.then_some(key)),
-            Err(error) => outcome = outcome.and(Err(error.into())),
-        }
-    }
-    (deleted, outcome)
+    let existed = results.iter().map(|result| result.as_ref().is_ok_and(|written| written.existed));
+    let deleted = keys.into_iter().zip(existed).filter_map(|(key, existed)| existed.then_some(key)).collect();
+    (deleted, store.combine_results(results.into_iter().map(|result| result.map(drop))))
 }
 
 /// `EXISTS key [key …]`: a key named twice counts twice.

@@ -172,6 +172,12 @@ pub(crate) async fn flush(
     if store.cluster()?.flush(database).await? {
         return Ok(Reply::OK);
     }
+    // The flush may have hidden most keys already, and a failure leaves some deletions in flight.
+    delete_all(store, database).await.map(|()| Reply::OK).map_err(CommandError::into_partial)
+}
+
+/// Deletes the keys of a database, or of all databases, one by one.
+async fn delete_all(store: &Store<'_>, database: Option<Database>) -> Result<(), CommandError> {
     let view = store.cluster()?.ring().ok_or(RequestError::NoRing)?;
     // A sloppy scan could miss keys.
     let (mut block, strict) = (Some(0), Consistency { strict: true, ..store.scope.consistency });
@@ -182,7 +188,7 @@ pub(crate) async fn flush(
         while deletes.try_next().await?.is_some() {}
         block = page.next;
     }
-    Ok(Reply::OK)
+    Ok(())
 }
 
 /// The parsed options of SCAN.

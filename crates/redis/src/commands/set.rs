@@ -70,13 +70,13 @@ pub(crate) async fn write_each(store: &Store<'_>, pairs: &[Bytes], expiry: Expir
     if let Expiry::At(expires_at_ms) = expiry {
         let values = pairs.into_iter().map(|(key, value)| (key, Some(value)));
         let results = store.overwrite_all(values, expires_at_ms).await;
-        return Ok(results.into_iter().try_for_each(|result| result.map(drop))?);
+        return store.combine_results(results.into_iter().map(|result| result.map(drop)));
     }
     // The only other kind of expiry here is `KEEPTTL`.
     let write = async |(key, value): (Bytes, Bytes)| overwrite_keeping_ttl(store, &key, value).await;
     let results: Vec<Result<(), CommandError>> =
         stream::iter(pairs).map(write).buffer_unordered(OPERATIONS_MAX).collect().await;
-    results.into_iter().collect()
+    store.combine_results(results)
 }
 
 /// `GETSET key value`

@@ -70,7 +70,9 @@ pub(crate) async fn append(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
     if bytes.is_empty() {
         // As in Redis, appending an empty string must create a missing key. `Change::Append` would not, so run `SETNX key ""` first.
         let (unused_command_name, empty_value) = (Bytes::new(), Bytes::new());
-        setnx(store, &[unused_command_name, key.clone(), empty_value]).await?;
+        if setnx(store, &[unused_command_name, key.clone(), empty_value]).await? == Reply::Integer(1) {
+            return Ok(Reply::Integer(0));
+        }
     }
     let new_length = string::change_as_integer(store, key, Change::Append(bytes)).await?;
     Ok(Reply::Integer(new_length))

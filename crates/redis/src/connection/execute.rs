@@ -195,7 +195,10 @@ async fn write_and_publish_events(server: &Server, command: &Command) -> Result<
         }
         _ => (dispatch::execute(&store, spec, arguments).await, None),
     };
-    if matches!(&reply, Err(CommandError::Request(error)) if error.may_have_written()) {
+    let are_written_keys_unknown = |error: &CommandError| {
+        error.is_outcome_unknown() || (matches!(error, CommandError::Partial(_)) && deleted.is_none())
+    };
+    if reply.as_ref().is_err_and(are_written_keys_unknown) {
         let possible = events(scope.database, spec, arguments, &|_| Some(deleted.is_none()));
         if !server.broker.events.messages(&possible).is_empty() {
             server.store.publish_keyspace_events(&[KeyEvent::lost(possible[0].key.clone())]);

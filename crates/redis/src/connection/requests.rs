@@ -12,6 +12,7 @@ use crate::broker::events::matches_command_events;
 use crate::catalogue::categories::{audit_name, may_write};
 use crate::catalogue::table::{Access, Id, Plan, Spec};
 use crate::clients::ClientIo;
+use crate::commands::arguments::check_keys;
 use crate::local_commands::{self, client::lists_all_nodes};
 use crate::protocol::error::CommandError;
 use crate::protocol::parse::{ARGUMENT_BYTES, Request};
@@ -156,10 +157,15 @@ impl<IO: ClientIo> Connection<'_, IO> {
         if !spec.accepts_arity(arguments.len()) {
             return Err(CommandError::Arity(spec.name.to_owned()));
         }
+        let database = self.session.transaction.selected().unwrap_or(self.session.database);
         if !spec.allows_unauthenticated() {
             let user = self.session.user.as_ref();
             let user = user.ok_or(CommandError::Fixed("NOAUTH Authentication required."))?;
-            user.permits(self.session.transaction.selected().unwrap_or(self.session.database), spec, arguments)?;
+            user.permits(database, spec, arguments)?;
+        }
+        // `WATCH` has to start, because only a failed read makes the next `EXEC` abort.
+        if spec.id != Id::Watch {
+            check_keys(self.server.store.limits(), database, spec, arguments)?;
         }
         if may_write(spec, arguments) && self.server.store.policy().read_only {
             return Err(CommandError::Fixed(READ_ONLY));

@@ -79,7 +79,8 @@ impl Runner {
 impl ProgramRunner for Runner {
     fn run(&self, program: &Bytes, snapshot: &Snapshot) -> ProgramOutcome {
         let interrupt_at = None;
-        self.run_until(interrupt_at, program, snapshot).unwrap_or_else(|| failure(TIME_LIMIT_ERROR.to_owned()))
+        self.run_until(interrupt_at, program, snapshot)
+            .unwrap_or_else(|| failure(&CommandError::Fixed(TIME_LIMIT_ERROR)))
     }
 
     fn run_if_short(&self, program: &Bytes, snapshot: &Snapshot) -> Option<ProgramOutcome> {
@@ -122,7 +123,9 @@ impl Runner {
             Ok(Program::SweepPages(pages)) => return Some(sweep::run(&pages, snapshot)),
             Ok(Program::ExpireFields(key, options)) => self.expire_fields(&key, options, snapshot),
             Ok(Program::Claim(key)) => claim(key, snapshot),
-            Err(error) => Err(failure(format!("ERR the transaction cannot be read: {error}"))),
+            Err(error) => {
+                Err(failure(&CommandError::Other(format!("ERR the transaction cannot be read: {error}"))))
+            }
         };
         Some(match outcome {
             Ok((result, writes)) => ProgramOutcome::Done { reply: result.encode_to_vec().into(), writes },
@@ -148,7 +151,7 @@ impl Runner {
                 return None;
             }
             if time_limit.as_mut().is_some_and(lua::TimeLimit::is_exceeded) {
-                store.abort(TIME_LIMIT_ERROR.to_owned());
+                store.abort(&CommandError::Fixed(TIME_LIMIT_ERROR));
                 break;
             }
             let database = Database::from_number(*database).unwrap_or_default();
@@ -166,7 +169,7 @@ impl Runner {
             let reply = reply.unwrap_or_else(Reply::from);
             reply_bytes += reply.bytes();
             if reply_bytes > bytes_max {
-                store.abort(CommandError::ReplyTooLarge { bytes_max }.to_string());
+                store.abort(&CommandError::ReplyTooLarge { bytes_max });
                 break;
             }
             if store.is_aborted() {
@@ -191,6 +194,7 @@ impl Runner {
             return None;
         }
         let started = Instant::now();
+        let earlier_writes = store.writing_commands();
         let reply = eval();
         let is_interrupted = matches!(reply, Err(CommandError::Fixed(lua::INTERRUPTED)));
         if is_interrupted {
@@ -198,6 +202,8 @@ impl Runner {
         } else if was_long && started.elapsed() < SHORT_TIME_MAX / 2 && store.missing_count() == 0 {
             self.long_scripts.remove(&script);
         }
+        let has_written = store.writing_commands() > earlier_writes;
+        let reply = reply.map_err(|error| if has_written { error.after_writes_of_script() } else { error });
         (!is_interrupted).then_some(reply)
     }
 
@@ -208,7 +214,7 @@ impl Runner {
         }
         let store = self.store(snapshot, RunOptions::default());
         let applied = writes.iter().try_for_each(|write| apply_write(&store, write));
-        applied.map_err(|error| failure(error.to_string()))?;
+        applied.map_err(|error| failure(&error))?;
         let (mut result, writes) = finish(store.finish(), Vec::new(), snapshot)?;
         if !watched.is_empty() {
             result.write_timestamps =
@@ -266,9 +272,9 @@ fn finish(effects: ProgramEffects, replies: Vec<Bytes>, snapshot: &Snapshot) -> 
             Err(without_writes(&ProgramResult { other_slot_keys, missing_listings, ..ProgramResult::default() }))
         }
         ProgramEffects { missing, .. } if !missing.is_empty() => Err(ProgramOutcome::NeedsKeys(missing)),
-        ProgramEffects { abort_reason: Some(reason), .. } => Err(failure(reason)),
+        ProgramEffects { abort_reason: Some(reason), .. } => Err(failure(&reason)),
         ProgramEffects { writes, published, events, .. } => {
-            check_written_bytes(&writes).map_err(|error| failure(CommandError::from(error).to_string()))?;
+            check_written_bytes(&writes).map_err(|error| failure(&error.into()))?;
             // Timestamp each write just after the value that it replaces, so that a concurrent plain write gets the later timestamp.
             let writes = snapshot.backdated(writes);
             Ok((ProgramResult { replies, published, events, ..ProgramResult::default() }, writes))
@@ -304,8 +310,8 @@ fn watched_changed() -> ProgramOutcome {
     without_writes(&ProgramResult { watched_changed: true, ..ProgramResult::default() })
 }
 
-fn failure(reason: String) -> ProgramOutcome {
-    without_writes(&ProgramResult { error: reason, ..ProgramResult::default() })
+fn failure(error: &CommandError) -> ProgramOutcome {
+    without_writes(&ProgramResult::aborted(error))
 }
 
 #[cfg(test)]

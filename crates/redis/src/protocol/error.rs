@@ -115,8 +115,11 @@ pub(crate) enum CommandError {
         bytes_max: usize,
     },
     /// A program was aborted because it exceeded a limit on its time, memory, writes or replies. Nothing was written.
-    #[error("{0}")]
-    Aborted(String),
+    #[error("{1}")]
+    Aborted(AbortCause, String),
+    /// One part of a request has failed with this error, and other parts have taken effect.
+    #[error("{}. The request was executed in parts, and some of them took effect", without_promise(.0))]
+    Partial(Box<CommandError>),
     /// Any other error with a constant text.
     #[error("{0}")]
     Fixed(&'static str),
@@ -126,6 +129,19 @@ pub(crate) enum CommandError {
     /// The store failed the request.
     #[error("{}", request_error_message(.0))]
     Request(#[from] RequestError),
+}
+
+/// Why a program was aborted. The slot's leader sends this to the client's node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
+pub(crate) enum AbortCause {
+    /// Any other limit.
+    Other = 0,
+    /// The program reads, writes or computes more than one transaction can.
+    TransactionSize = 1,
+    /// The program has reached the time limit of a script.
+    TimeLimit = 2,
+    /// The leader lacked memory or another resource.
+    Overloaded = 3,
 }
 
 /// The kind of error with which a program has failed. It decides whether the program's commands may execute again in smaller
@@ -145,19 +161,42 @@ pub(crate) enum ProgramFailure {
 }
 
 impl CommandError {
-    /// Returns the text for one failed part of a request whose other parts took effect.
-    pub(crate) fn text_for_part(&self) -> String {
-        let text = self.to_string().replace("; nothing was written", "").replace(". Nothing was written", "");
-        format!("{text}. The request was executed in parts, and some of them took effect")
+    /// Returns the error for one failed part of a request whose other parts took effect.
+    pub(crate) fn into_partial(self) -> Self {
+        if matches!(self, Self::Partial(_)) { self } else { Self::Partial(Box::new(self)) }
+    }
+
+    /// Returns the error for a script that has failed with this error, and keeps its earlier writes.
+    pub(crate) fn after_writes_of_script(&self) -> Self {
+        Self::Other(format!("{}. The script's earlier writes took effect", without_promise(self)))
+    }
+
+    /// Whether the write that has failed in this way may still take effect.
+    pub(crate) fn is_outcome_unknown(&self) -> bool {
+        match self {
+            Self::Request(error) => error.may_have_written(),
+            Self::Partial(error) => error.is_outcome_unknown(),
+            _ => false,
+        }
+    }
+
+    /// Classifies an error that aborts a program.
+    pub(crate) fn abort_cause(&self) -> AbortCause {
+        match self {
+            Self::Aborted(cause, _) => *cause,
+            Self::Fixed(TIME_LIMIT_ERROR) => AbortCause::TimeLimit,
+            Self::NeedsMemory { .. } | Self::Request(RequestError::Overloaded(_)) => AbortCause::Overloaded,
+            Self::Request(RequestError::Invalid(_)) => AbortCause::TransactionSize,
+            _ => AbortCause::Other,
+        }
     }
 
     /// Classifies the error of a whole program.
     pub(crate) fn program_failure(&self) -> ProgramFailure {
         match self {
-            // The reason comes from the slot's leader, and older versions send only its text.
-            Self::Aborted(reason) if reason == TIME_LIMIT_ERROR => ProgramFailure::TooSlow,
-            Self::Aborted(reason) if reason.starts_with("OVERLOADED") => ProgramFailure::Overloaded,
-            Self::Aborted(_) | Self::MemoryLimit { .. } => ProgramFailure::OverLimit,
+            Self::Aborted(AbortCause::TimeLimit, _) => ProgramFailure::TooSlow,
+            Self::Aborted(AbortCause::Overloaded, _) => ProgramFailure::Overloaded,
+            Self::Aborted(..) | Self::MemoryLimit { .. } => ProgramFailure::OverLimit,
             Self::CrossSlot => ProgramFailure::Refused,
             Self::Request(error) => match error {
                 RequestError::Invalid(_) | RequestError::KeyTooLong { .. } | RequestError::ValueTooLong { .. } => {
@@ -198,11 +237,7 @@ impl CommandError {
 
     /// Whether a program has failed because it reads, writes or computes more than one transaction can.
     pub(crate) fn is_transaction_too_large(&self) -> bool {
-        match self {
-            Self::Request(RequestError::Invalid(_)) => true,
-            Self::Aborted(reason) => reason.starts_with("ERR invalid request:"),
-            _ => false,
-        }
+        self.abort_cause() == AbortCause::TransactionSize
     }
 
     /// Returns the error for a command that is unknown, or that only Redis supports.
@@ -248,6 +283,12 @@ impl From<CommandError> for Reply {
 pub(crate) fn excerpt(argument: Option<&Bytes>) -> String {
     let argument = argument.map_or(&[][..], |argument| &argument[..argument.len().min(QUOTED_BYTES_MAX)]);
     String::from_utf8_lossy(argument).into_owned()
+}
+
+/// Returns the text of an error without its promise that nothing was written, so that another sentence can follow.
+fn without_promise(error: &CommandError) -> String {
+    let text = error.to_string().replace("; nothing was written", "").replace(". Nothing was written", "");
+    text.trim_end_matches('.').to_owned()
 }
 
 fn refusal_message(refusal: &Refusal) -> String {

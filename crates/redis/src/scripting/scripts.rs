@@ -73,8 +73,9 @@ impl Scripts {
             Ok(())
         })
         .await?;
-        for key in keys {
-            database.delete(key).await?;
+        for (deleted, key) in keys.into_iter().enumerate() {
+            let result = database.delete(key).await.map_err(CommandError::from);
+            result.map_err(|error| if deleted > 0 { error.into_partial() } else { error })?;
         }
         store.flush_scripts(&self.cache).await;
         Ok(())

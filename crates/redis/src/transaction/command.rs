@@ -5,7 +5,7 @@ use super::messages::Listing;
 use super::snapshot_store::SnapshotStore;
 use crate::catalogue::events::events;
 use crate::catalogue::table::{Access, Id, Spec};
-use crate::commands::arguments::parse_database;
+use crate::commands::arguments::{check_keys, parse_database};
 use crate::commands::scan::{self, ScanOptions};
 use crate::commands::stateless::{ping, script_info, time, wait, waitaof};
 use crate::commands::{annulus, dispatch};
@@ -34,6 +34,7 @@ pub(crate) fn execute_command(
     spec: &'static Spec,
     arguments: &[Bytes],
 ) -> Result<Reply, CommandError> {
+    check_keys(store.limits(), scope.database, spec, arguments).inspect_err(|error| store.abort(error))?;
     match spec.id {
         Id::Ping => ping(arguments),
         Id::Echo => Ok(Reply::Bulk(arguments[1].clone())),
@@ -72,12 +73,12 @@ pub(crate) fn execute_command(
                 Err(CommandError::MissingPages) => Ok(Reply::Null),
                 // The other commands must not commit without this one.
                 Err(error @ (CommandError::NeedsMemory { .. } | CommandError::MemoryLimit { .. })) => {
-                    store.abort(error.to_string());
+                    store.abort(&error);
                     Err(error)
                 }
                 // The command has predicted that the transaction would exceed its limit for reads.
                 Err(error @ CommandError::Request(_)) if error == read_set_too_large().into() => {
-                    store.abort(error.to_string());
+                    store.abort(&error);
                     Err(error)
                 }
                 Ok(reply) => {

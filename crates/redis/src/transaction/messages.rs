@@ -2,9 +2,10 @@
 //!
 //! The object's *visible value* is the value that a read returns.
 
+use super::legacy;
 use crate::broker;
 use crate::broker::events::KeyEvent;
-use crate::protocol::error::CommandError;
+use crate::protocol::error::{AbortCause, CommandError};
 use crate::store::{KeyValue, RequestError, publish_paced};
 use crate::users::user::{User, tenant_name};
 use bytes::Bytes;
@@ -156,6 +157,9 @@ pub(crate) struct ProgramResult {
     /// leave it empty.
     #[prost(message, repeated, tag = "8")]
     pub(crate) write_timestamps: Vec<KeyTimestamp>,
+    /// The cause of `error`. Nodes of version 0.10.0 and earlier do not set it.
+    #[prost(enumeration = "AbortCause", optional, tag = "15")]
+    pub(crate) abort_cause: Option<i32>,
 }
 
 /// A Pub/Sub message published by a script.
@@ -196,6 +200,11 @@ impl ObjectWrite {
 }
 
 impl ProgramResult {
+    /// Returns the result of a program that has no effect because of an error.
+    pub(crate) fn aborted(error: &CommandError) -> Self {
+        Self { error: error.to_string(), abort_cause: Some(error.abort_cause().into()), ..Self::default() }
+    }
+
     /// Decodes the result of a program.
     ///
     /// # Errors
@@ -203,7 +212,12 @@ impl ProgramResult {
     pub(crate) fn parse(encoded: Bytes) -> Result<Self, CommandError> {
         let unreadable = |_| RequestError::Storage(String::from("the reply of a transaction cannot be read"));
         let result = Self::decode(encoded).map_err(unreadable)?;
-        if result.error.is_empty() { Ok(result) } else { Err(CommandError::Aborted(result.error)) }
+        if result.error.is_empty() {
+            return Ok(result);
+        }
+        let cause =
+            if result.abort_cause.is_some() { result.abort_cause() } else { legacy::abort_cause(&result.error) };
+        Err(CommandError::Aborted(cause, result.error))
     }
 
     /// Publishes the program's keyspace events and the messages of its scripts, which ran as `user`.
@@ -226,5 +240,39 @@ impl ProgramResult {
             }
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::protocol::error::TIME_LIMIT_ERROR;
+    use crate::store::read_set_too_large;
+
+    fn received_cause(result: &ProgramResult) -> AbortCause {
+        ProgramResult::parse(result.encode_to_vec().into()).unwrap_err().abort_cause()
+    }
+
+    #[test]
+    fn all_versions_agree_on_the_cause_of_an_abort() {
+        for (error, cause) in [
+            (CommandError::Fixed(TIME_LIMIT_ERROR), AbortCause::TimeLimit),
+            (CommandError::NeedsMemory { bytes: 1 }, AbortCause::Overloaded),
+            (RequestError::Overloaded("a queue is full").into(), AbortCause::Overloaded),
+            (read_set_too_large().into(), AbortCause::TransactionSize),
+            (CommandError::ReplyTooLarge { bytes_max: 1 }, AbortCause::Other),
+        ] {
+            let result = ProgramResult::aborted(&error);
+            assert_eq!(received_cause(&result), cause, "{error}");
+            assert_eq!(received_cause(&ProgramResult { abort_cause: None, ..result }), cause, "{error}");
+        }
+    }
+
+    #[test]
+    fn wording_of_an_error_does_not_decide_its_cause() {
+        for text in [TIME_LIMIT_ERROR, "OVERLOADED, says a script", "ERR invalid request: says a script"] {
+            let result = ProgramResult::aborted(&CommandError::Other(text.to_owned()));
+            assert_eq!(received_cause(&result), AbortCause::Other, "{text}");
+        }
     }
 }

@@ -68,6 +68,8 @@ struct State {
     /// The same keys, in the order of their first writes.
     write_order: Vec<Bytes>,
     written_bytes: usize,
+    /// Number of commands that have written, and have not failed.
+    writing_commands: usize,
     spent_steps: usize,
     /// Number of pages that the current command has read. If it exceeds the limit, the run is interrupted.
     command_pages: usize,
@@ -111,7 +113,7 @@ struct Checkpoint {
 #[derive(Default)]
 pub(crate) struct ProgramEffects {
     /// The error, if the transaction exceeded a limit. None of its writes may then be stored.
-    pub(crate) abort_reason: Option<String>,
+    pub(crate) abort_reason: Option<CommandError>,
     /// Keys that it accessed but that are not in the snapshot. The first is certainly needed, and the others are speculative.
     pub(crate) missing: Vec<Bytes>,
     /// Used instead of `missing`, for all missing keys, if the first missing key is outside the transaction's slot. Otherwise empty.
@@ -152,6 +154,7 @@ impl SnapshotStore {
             written: BTreeSet::new(),
             write_order: Vec::new(),
             written_bytes: 0,
+            writing_commands: 0,
             spent_steps: 0,
             command_pages: 0,
             command_pages_max: usize::MAX,
@@ -207,10 +210,17 @@ impl SnapshotStore {
     ) -> Result<T, CommandError> {
         let checkpoint = self.0.state.lock().begin_command();
         let result = command();
+        let mut state = self.0.state.lock();
         if result.is_err() {
-            self.0.state.lock().undo(&checkpoint);
+            state.undo(&checkpoint);
         }
+        state.writing_commands += usize::from(!state.undo_log.is_empty());
         result
+    }
+
+    /// Returns how many commands have written so far.
+    pub(crate) fn writing_commands(&self) -> usize {
+        self.0.state.lock().writing_commands
     }
 
     /// Whether a `FLUSHDB` or `FLUSHALL` has removed the key's value, given that the value has the timestamp `written`.
@@ -219,8 +229,8 @@ impl SnapshotStore {
     }
 
     /// Discards all writes of this run of the transaction. Used when it exceeds a limit partway through.
-    pub(crate) fn abort(&self, reason: String) {
-        self.0.state.lock().effects.abort_reason.get_or_insert(reason);
+    pub(crate) fn abort(&self, reason: &CommandError) {
+        self.0.state.lock().effects.abort_reason.get_or_insert_with(|| reason.clone());
     }
 
     /// Whether this run of the transaction has exceeded a limit.
@@ -257,7 +267,7 @@ impl SnapshotStore {
 impl State {
     /// Aborts the transaction with this error, and returns it.
     fn abort(&mut self, error: RequestError) -> RequestError {
-        self.effects.abort_reason.get_or_insert_with(|| CommandError::from(error.clone()).to_string());
+        self.effects.abort_reason.get_or_insert_with(|| error.clone().into());
         error
     }
 
@@ -319,6 +329,8 @@ impl CommandStore for SnapshotStore {
             self.spend_pages(1)?;
         }
         let mut state = self.0.state.lock();
+        // `SORT` reads keys that are not among its arguments, and so have not been checked.
+        self.0.limits.check_key(&key).map_err(|error| state.abort(error))?;
         // If a page does not have the expected hash, the collection code reads the page again with `strict` set. Record such a page
         // as missing, so that it is fetched from the replicas again.
         let is_reread = options.strict && is_page(&key) && state.objects.contains_key(&key);
@@ -329,12 +341,7 @@ impl CommandStore for SnapshotStore {
     }
 
     async fn put(&self, key: Bytes, write: Write, _: Consistency) -> Result<Written, RequestError> {
-        if let Payload::Bytes(value) = &write.payload {
-            let (bytes, bytes_max) = (value.len(), self.0.limits.value_bytes_max);
-            if bytes > bytes_max {
-                return Err(RequestError::ValueTooLong { bytes, bytes_max });
-            }
-        }
+        self.0.limits.check_write(&key, &write.payload)?;
         let mut state = self.0.state.lock();
         // A page that is written with an empty causal context is new. Its key has never been used, so it need not be read first.
         if is_page(&key) && write.causality == Causality::Context(Context::default()) {
@@ -343,8 +350,8 @@ impl CommandStore for SnapshotStore {
         let write_context @ WriteContext { actor, timestamp, now_ms, .. } = state.next_write_context(&key);
         let before = state.object(&key);
         let existed = before.visible(now_ms).is_some();
-        if !existed && write.payload == Payload::Tombstone {
-            // Do not write a tombstone for a key that does not exist: across several slots, each written key costs a separate step.
+        if write.payload == Payload::Tombstone && !before.is_live_at(now_ms) {
+            // Write no tombstone unless it replaces a live sibling: across several slots, each written key costs a separate step.
             return Ok(Written { timestamp, context: before.context(), existed });
         }
         let value = write_context.value(write.payload, write.expires_at_ms);
@@ -358,10 +365,7 @@ impl CommandStore for SnapshotStore {
     }
 
     async fn change(&self, key: Bytes, change: Change, _: Consistency) -> Result<Outcome, RequestError> {
-        let (bytes, bytes_max) = (change.bytes(), self.0.limits.value_bytes_max);
-        if bytes > bytes_max {
-            return Err(RequestError::ValueTooLong { bytes, bytes_max });
-        }
+        self.0.limits.check_value(change.bytes())?;
         let mut state = self.0.state.lock();
         let write_context = state.next_write_context(&key);
         let (object, outcome) = state.object(&key).change(&change, write_context);

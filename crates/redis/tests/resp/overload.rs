@@ -3,6 +3,7 @@
 use crate::memory::MemoryStore;
 use crate::server::{TestServer, exchange, serve};
 use annulus_redis::config::Limits;
+use annulus_redis::store::RequestError;
 use futures::FutureExt;
 use futures::future::join_all;
 use std::sync::atomic::Ordering::SeqCst;
@@ -117,4 +118,18 @@ async fn connection_that_has_given_up_is_refused_even_if_the_overload_has_just_e
     impatient.set_nonblocking(true).unwrap();
     exchange(&mut TcpStream::from_std(impatient).unwrap(), b"", "-OVERLOADED").await;
     exchange(&mut patient, b"DBSIZE\r\n", ":0\r\n").await;
+}
+
+#[tokio::test]
+async fn append_that_has_created_its_key_is_not_refused_afterwards() {
+    let server = serve(MemoryStore::new(Limits::default())).await;
+    let mut connection = open(&server).await;
+    server.store.delay_ms.store(50, SeqCst);
+    let overload = async {
+        while server.store.object(b"k").is_empty() {
+            sleep(Duration::from_millis(1)).await;
+        }
+        *server.store.failure.lock().unwrap() = Some(RequestError::Overloaded("the queue is full"));
+    };
+    tokio::join!(exchange(&mut connection, b"APPEND k \"\"\r\n", ":0\r\n"), overload);
 }

@@ -171,7 +171,6 @@ impl Coordinator {
             self.quorum.replica.data.prefetch([key]).await;
             read_permit = self.quorum.replica.wait_until_readable(key).await.ok();
         }
-        self.quorum.check_key(key)?;
         let installed = self.quorum.installed()?;
         let mut key_read = self.key_read(&installed, (installed.view.token(key), key), options, read_permit);
         if let Some(object) = self.read_locally(&installed, &key_read) {
@@ -207,7 +206,6 @@ impl Coordinator {
             }
             let token = installed.view.token(key);
             let read_permit = self.quorum.replica.try_permit(token, key);
-            self.quorum.check_key(key).ok()?;
             let key_read = self.key_read(installed, (token, key), options, read_permit);
             if self.quorum.replica.data.needs_prefetch(key_read.token, key)
                 || self.quorum.replica.clock.wall.is_in_doubt()

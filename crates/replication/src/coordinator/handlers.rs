@@ -111,7 +111,7 @@ impl Coordinator {
         let mut is_leased = false;
         let (replica, mut objects, mut last_copy, mut bytes) = (&self.quorum.replica, Vec::new(), None, 0);
         for (index, read::Item { key, placement_epoch, requester_hash, .. }) in (0..).zip(&read.items) {
-            if let Err(error) = self.quorum.check_key(key) {
+            if let Err(error) = self.quorum.limits.check_key(key) {
                 return Ok(Err(invalid_request(error)));
             }
             let token = installed.view.token(key);

@@ -68,12 +68,6 @@ impl Coordinator {
 }
 
 impl<'a> WriteAttempt<'a> {
-    pub(super) fn check_size(&self) -> Result<(), RequestError> {
-        let quorum = &self.coordinator.quorum;
-        quorum.check_key(self.key)?;
-        if let Payload::Bytes(value) = &self.write.payload { quorum.check_value(value.len()) } else { Ok(()) }
-    }
-
     pub(super) fn route(&self) -> Route<'a> {
         let Self { installed, write, token, .. } = *self;
         Route {
@@ -98,7 +92,6 @@ impl<'a> WriteAttempt<'a> {
         corrections: ClockCorrections,
         stored: Option<StoredWrite<'a>>,
     ) -> Result<Written, RequestError> {
-        self.check_size()?;
         let (quorum, timestamps, stored) = (&self.coordinator.quorum, self.timestamps, Mutex::new(stored));
         let replica = &quorum.replica;
         let attempt = || async {

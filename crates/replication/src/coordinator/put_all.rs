@@ -154,7 +154,6 @@ impl Coordinator {
 
 /// Stores a write locally, if that is its first step and succeeds without waiting. Otherwise nothing is written.
 fn store_immediately(attempt: WriteAttempt<'_>) -> Option<StoredWrite<'_>> {
-    attempt.check_size().ok()?;
     let Step::Store(on_claim) = attempt.first_step() else { return None };
     unconstrained(attempt.store_write(attempt.timestamps.local_mode(), on_claim)).now_or_never()?.ok()?
 }

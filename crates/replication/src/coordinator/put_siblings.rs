@@ -5,7 +5,7 @@ use super::Coordinator;
 use crate::quorum::replicate::Replication;
 use annulus_store::{Consistency, RequestError, placeholder_actor};
 use bytes::Bytes;
-use dynamo::object::{Object, Payload, Value};
+use dynamo::object::{Object, Value};
 use dynamo::ring::DATA_LEVEL_MARKED_OVERWRITES;
 
 /// Larger sets of siblings are sent in several parts, starting with the newest values.
@@ -25,7 +25,6 @@ impl Coordinator {
         options: Consistency,
     ) -> Result<(), RequestError> {
         let (quorum, replica) = (&self.quorum, &self.quorum.replica);
-        quorum.check_key(key)?;
         replica.clock.wall.settled().await;
         // Backdate the values like the result of a transaction, so that a concurrent plain write is ordered after them.
         let (now, context) = (replica.clock.now(), replaced.context());
@@ -35,9 +34,6 @@ impl Coordinator {
             values.len() == 1 && quorum.installed()?.view.ring().level >= DATA_LEVEL_MARKED_OVERWRITES;
         let mut parts: Vec<Object> = Vec::new();
         for value in values {
-            if let Payload::Bytes(bytes) = &value.payload {
-                quorum.check_value(bytes.len())?;
-            }
             timestamp = timestamp.next();
             let value = Value { timestamp, is_overwrite, ..value.clone() };
             // The actor is random, so its dot is unique.

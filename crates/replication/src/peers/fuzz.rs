@@ -151,6 +151,7 @@ fn random_reply(rng: &mut FuzzRng) -> Reply {
             code: rng.below(9) as i32,
             message: "é".repeat(rng.below(9)),
             not_applied: rng.below(2) == 0,
+            reply_not_stored: None,
         }),
         _ => return Reply { id: rng.number(), result: None },
     };

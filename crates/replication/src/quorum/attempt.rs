@@ -13,6 +13,9 @@ use tokio::time::{Instant, timeout_at};
 /// Delay between two attempts.
 pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(5);
 
+/// The text of [`AttemptError::ReplyNotStored`]. Nodes of version 0.10.0 and earlier recognize that error only by this text.
+pub(super) const REPLY_NOT_STORED: &str = "the reply was not stored";
+
 /// The reason why an attempt to execute a request failed.
 #[derive(Clone, Debug)]
 pub(crate) enum AttemptError {
@@ -22,6 +25,8 @@ pub(crate) enum AttemptError {
     RingChanged(u64),
     /// The write's timestamp was rejected as too early. Retry with a timestamp later than the one in this variant.
     TimestampRejected(Hlc),
+    /// Another copy of the transaction has committed, but its receipt has no reply. Resending it again would not help.
+    ReplyNotStored,
     /// The request failed.
     Request(RequestError),
 }
@@ -34,6 +39,7 @@ impl AttemptError {
             Self::Retry
             | Self::RingChanged(_)
             | Self::TimestampRejected(_)
+            | Self::ReplyNotStored
             | Self::Request(RequestError::Unavailable { .. } | RequestError::TimedOut(_)) => self,
             Self::Request(error) => {
                 // `missing` is the free text in the message "0 of 1 required replicas responded; missing: …".
@@ -42,6 +48,11 @@ impl AttemptError {
             }
         }
     }
+}
+
+/// Returns the client's error for [`AttemptError::ReplyNotStored`].
+pub(crate) fn reply_not_stored() -> RequestError {
+    RequestError::Uncertain(format!("{REPLY_NOT_STORED}; the transaction may have been committed"))
 }
 
 /// Returns the timeout for a write that is forwarded to another node.
@@ -77,6 +88,7 @@ impl QuorumClient {
             match attempt().await {
                 Ok(result) => return Ok(result),
                 Err(AttemptError::Request(error)) => return Err(error),
+                Err(AttemptError::ReplyNotStored) => return Err(reply_not_stored()),
                 Err(AttemptError::TimestampRejected(_)) => {}
                 Err(AttemptError::Retry) => tokio::time::sleep(RETRY_DELAY).await,
                 Err(AttemptError::RingChanged(epoch)) => {

@@ -3,7 +3,7 @@
 //! Requests carry the key's placement epoch. A member that knows of a later change replies with `StaleEpoch`.
 
 use super::QuorumClient;
-use super::attempt::{AttemptError, forward_timeout};
+use super::attempt::{AttemptError, REPLY_NOT_STORED, forward_timeout, reply_not_stored};
 use super::timestamps::{TimestampFields, Timestamps};
 use crate::peers::{Peer, PeerError, PeerResult};
 use crate::ring_state::InstalledRing;
@@ -85,7 +85,7 @@ impl QuorumClient {
             match repeatable {
                 // The outcome is known, so this attempt cannot take effect at some later time.
                 Some(timestamps) if !is_uncertain => timestamps.record_attempt_ended(),
-                None if is_uncertain => return Err(uncertain_error(response, &peer).into()),
+                None if is_uncertain => return Err(uncertain_error(response, &peer)),
                 _ => {}
             }
             match response {
@@ -152,11 +152,20 @@ fn is_outcome_unknown(response: &PeerResult) -> bool {
     }
 }
 
-fn uncertain_error(response: PeerResult, peer: &Peer) -> RequestError {
-    RequestError::Uncertain(match response {
+fn uncertain_error(response: PeerResult, peer: &Peer) -> AttemptError {
+    let reason = match response {
+        Ok(reply::Result::Failure(failure)) if is_reply_not_stored(&failure) => {
+            return AttemptError::ReplyNotStored;
+        }
         Ok(reply::Result::Failure(failure)) => failure.message,
         _ => format!("{} (no response; it may have executed the request)", peer.name()),
-    })
+    };
+    RequestError::Uncertain(reason).into()
+}
+
+fn is_reply_not_stored(failure: &Failure) -> bool {
+    // Nodes of version 0.10.0 and earlier send only the text.
+    failure.reply_not_stored.unwrap_or_else(|| failure.message.contains(REPLY_NOT_STORED))
 }
 
 /// Sets the fields that tell the receiver which timestamp it may give a write (`Coordinate`) or a transaction (`Transact`).
@@ -193,6 +202,17 @@ pub(crate) fn error_from_failure(failure: Failure) -> RequestError {
     }
 }
 
+/// Returns the reply with which this node reports an error to the peer that forwarded the request.
+pub(crate) fn to_failure(error: &RequestError) -> Failure {
+    let (code, message) = (failure_code(error).into(), error.to_string());
+    Failure { code, message, not_applied: false, reply_not_stored: Some(false) }
+}
+
+/// Like [`to_failure`], for [`AttemptError::ReplyNotStored`].
+pub(super) fn reply_not_stored_failure() -> Failure {
+    Failure { reply_not_stored: Some(true), ..to_failure(&reply_not_stored()) }
+}
+
 /// Returns the code with which this node reports an error to the peer that forwarded the request.
 pub(crate) fn failure_code(error: &RequestError) -> failure::Code {
     match error {
@@ -219,6 +239,15 @@ pub(crate) fn decode_required_acks(required_acks: u32) -> Option<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn reply_that_was_not_stored_is_recognized_by_its_text_only_between_versions() {
+        let sent = reply_not_stored_failure();
+        assert!(sent.message.contains("the reply was not stored"), "older senders look for this text");
+        assert!(is_reply_not_stored(&Failure { reply_not_stored: None, ..sent.clone() }));
+        assert!(!is_reply_not_stored(&to_failure(&RequestError::Uncertain(sent.message.clone()))));
+        assert!(is_reply_not_stored(&Failure { message: String::new(), ..sent }));
+    }
 
     /// These errors promise the client that nothing was written. They must not turn into the catch-all `Storage`, which makes no
     /// such promise.

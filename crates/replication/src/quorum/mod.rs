@@ -53,17 +53,6 @@ impl QuorumClient {
         self.ring.load().ok_or(RequestError::NoRing)
     }
 
-    /// Fails if a key exceeds the size limit.
-    pub fn check_key(&self, key: &[u8]) -> Result<(), RequestError> {
-        let (bytes, bytes_max) = (key.len(), self.limits.key_bytes_max);
-        if bytes > bytes_max { Err(RequestError::KeyTooLong { bytes, bytes_max }) } else { Ok(()) }
-    }
-
-    pub(crate) fn check_value(&self, bytes: usize) -> Result<(), RequestError> {
-        let bytes_max = self.limits.value_bytes_max;
-        if bytes > bytes_max { Err(RequestError::ValueTooLong { bytes, bytes_max }) } else { Ok(()) }
-    }
-
     /// Runs `work` within the request timeout, which starts now. An `async fn` would have room for `work` twice.
     pub fn with_timeout<T, E: From<RequestError>>(
         &self,

@@ -2,7 +2,7 @@
 
 use super::QuorumClient;
 use super::attempt::AttemptError;
-use super::forward::failure_code;
+use super::forward::{failure_code, reply_not_stored_failure, to_failure};
 use crate::peers::{Handled, failure_reply};
 use crate::replica::ReplicaError;
 use crate::storage::Submitted;
@@ -39,7 +39,8 @@ impl QuorumClient {
         match error {
             AttemptError::Retry | AttemptError::RingChanged(_) => self.stale_epoch_reply(),
             AttemptError::TimestampRejected(latest) => reply::Result::TimestampRejected(latest.0),
-            AttemptError::Request(error) => failure_reply(failure_code(error), &error.to_string()),
+            AttemptError::ReplyNotStored => reply::Result::Failure(reply_not_stored_failure()),
+            AttemptError::Request(error) => reply::Result::Failure(to_failure(error)),
         }
     }
 

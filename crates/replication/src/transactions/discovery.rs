@@ -144,7 +144,7 @@ impl<'a> Discovery<'a> {
         let home = execution.locks.home();
         self.check_deadline(execution)?;
         check_pages(execution.run, &missing)?;
-        missing.iter().take(1).try_for_each(|key| self.transactions.quorum.check_key(key))?;
+        missing.iter().take(1).try_for_each(|key| self.transactions.quorum.limits.check_key(key))?;
         self.drop_costly_guesses(home, request, &mut missing).await;
         self.home_bytes_with(home, &missing)?;
         request.other_slots.extend(missing.iter().map(|key| slot(key)).filter(|&slot| slot != home));
@@ -183,7 +183,7 @@ impl<'a> Discovery<'a> {
     /// Removes the speculative keys in slots where an earlier read has failed, and those that would exceed a limit.
     async fn drop_costly_guesses(&self, home: u16, request: &QueuedTransaction, missing: &mut Vec<Bytes>) {
         let is_unreadable = |key: &mut Bytes| {
-            request.failed_slots.contains(&slot(key)) || self.transactions.quorum.check_key(key).is_err()
+            request.failed_slots.contains(&slot(key)) || self.transactions.quorum.limits.check_key(key).is_err()
         };
         missing.extract_if(missing.len().min(1).., is_unreadable).for_each(drop);
         missing.truncate(KEYS_MAX.saturating_sub(self.key_count).max(1));

@@ -6,7 +6,7 @@
 
 use super::leaders::next_hop;
 use super::request::{QueuedTransaction, Reply};
-use super::{Transactions, extra_timeout, uncertain};
+use super::{Transactions, extra_timeout};
 use crate::peers::Caller;
 use crate::quorum::attempt::AttemptError;
 use crate::ring_state::InstalledRing;
@@ -19,9 +19,6 @@ use dynamo::transaction::{Receipts, Retention, TransactionId};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
-
-/// The reason that a leader gives if it finds a receipt without a reply. Senders of other releases recognize it.
-pub(super) const REPLY_NOT_STORED: &str = "the reply was not stored";
 
 /// How a transaction has reached a node, and for how long its client waits.
 #[derive(Clone, Default)]
@@ -84,7 +81,7 @@ pub(super) fn reply_without_executing(
         }
         if let Some(receipt) = stored.get(id) {
             let reply = receipt.reply.clone().filter(|_| !needs_more_than_quorum);
-            return Some(reply.ok_or_else(|| uncertain(REPLY_NOT_STORED).into()));
+            return Some(reply.ok_or(AttemptError::ReplyNotStored));
         }
         if !stored.has_capacity_for(new.len() + 1) {
             let overloaded = RequestError::Overloaded("too many transactions of the hash slot are unacknowledged");

@@ -10,7 +10,7 @@ use super::undecided::RECOVERY_CONCURRENCY;
 use super::{Body, Transaction, Transactions};
 use crate::peers::{Caller, Handled, failure_reply, invalid_request};
 use crate::quorum::attempt::AttemptError;
-use crate::quorum::forward::{decode_required_acks, failure_code};
+use crate::quorum::forward::{decode_required_acks, to_failure};
 use crate::quorum::preference_list;
 use crate::quorum::replies::reply_when_durable;
 use crate::quorum::timestamps::TimestampFields;
@@ -166,9 +166,7 @@ impl Transactions {
                 Ok(reply::Result::Coordinated(Coordinated { outcome, now, ..Coordinated::default() }))
             }
             Err(AttemptError::Request(error @ RequestError::Unavailable { .. })) => {
-                let failure =
-                    Failure { code: failure_code(&error) as i32, message: error.to_string(), not_applied: true };
-                Err(reply::Result::Failure(failure))
+                Err(reply::Result::Failure(Failure { not_applied: true, ..to_failure(&error) }))
             }
             Err(error) => Err(self.quorum.attempt_error_reply(&error)),
         }
@@ -176,7 +174,7 @@ impl Transactions {
 
     fn decode_change(&self, change: Bytes) -> Result<Body, reply::Result> {
         let change = Change::decode(change).map_err(invalid_request)?;
-        self.quorum.check_value(change.bytes()).map_err(invalid_request)?;
+        self.quorum.limits.check_value(change.bytes()).map_err(invalid_request)?;
         Ok(Body::Change(Box::new(change)))
     }
 }

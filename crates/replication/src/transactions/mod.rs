@@ -156,8 +156,6 @@ impl Transactions {
         change: Change,
         options: Consistency,
     ) -> Result<Outcome, RequestError> {
-        self.quorum.check_key(&key)?;
-        self.quorum.check_value(change.bytes())?;
         let outcome = self.run_transaction(vec![key], Transaction::change(change, options)).await?;
         Outcome::decode(outcome).map_err(decode_error)
     }
@@ -263,7 +261,7 @@ impl Transactions {
         if keys.is_empty() || keys.len() > KEYS_MAX {
             return Err(too_many_keys());
         }
-        keys.iter().try_for_each(|key| self.quorum.check_key(key))
+        keys.iter().try_for_each(|key| self.quorum.limits.check_key(key))
     }
 
     /// Checks the keys of a transaction, and returns the stored size of the values in its home slot, in bytes. Fails if that size

@@ -21,7 +21,7 @@ use super::{Transactions, extra_timeout};
 use crate::peers::Caller;
 use crate::quorum::attempt::AttemptError;
 use crate::quorum::codec::{decode_error, decode_object, encode_object};
-use crate::quorum::forward::failure_code;
+use crate::quorum::forward::to_failure;
 use crate::replica::{FlushVersion, NodeId, Replica, ReplicaError};
 use annulus_proto::v1::attempt::{Lock, Outcome, Prepare, Step};
 use annulus_proto::v1::attempt_reply::slot::{Found, Objects};
@@ -358,7 +358,7 @@ impl HeldSlot<'_> {
         from: ReadFrom,
     ) -> Result<Found, BallotError> {
         let (placement, leadership) = (&self.placement, &mut *self.guard.leadership);
-        keys.iter().try_for_each(|key| transactions.quorum.check_key(key))?;
+        keys.iter().try_for_each(|key| transactions.quorum.limits.check_key(key))?;
         transactions.quorum.replica.data.prefetch(&keys).await;
         let ballot_to_fence = None;
         let mut leader = match std::mem::replace(&mut self.has_ballot, true) {
@@ -493,11 +493,7 @@ fn refusal_reply(blocked: Blocked) -> AttemptReply {
         Blocked::TooLarge => (Vec::new(), Some(read_set_too_large())),
         Blocked::NeedsOwnBatch => (Vec::new(), None),
     };
-    let failure = error.map(|error| Failure {
-        code: failure_code(&error).into(),
-        message: error.to_string(),
-        not_applied: true,
-    });
+    let failure = error.map(|error| Failure { not_applied: true, ..to_failure(&error) });
     AttemptReply { refusal: Some(attempt_reply::Refusal { slots, failure }), ..AttemptReply::default() }
 }
 

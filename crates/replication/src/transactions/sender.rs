@@ -1,12 +1,12 @@
 //! Forwards transactions to the leaders of their hash slots, and resends those whose outcome is unknown. `exactly_once` is the
 //! leader's side.
 
-use super::exactly_once::{REPLY_NOT_STORED, id_to_message};
+use super::exactly_once::id_to_message;
 use super::leaders::{acting_leader_of, lacks_link, may_fail_over};
 use super::request::Reply;
 use super::{Body, Transaction, uncertain};
 use crate::quorum::QuorumClient;
-use crate::quorum::attempt::AttemptError;
+use crate::quorum::attempt::{AttemptError, reply_not_stored};
 use crate::quorum::timestamps::{TimestampFields, Timestamps};
 use crate::ring_state::InstalledRing;
 use annulus_proto::v1::{Transact, Wait, request::Operation};
@@ -102,6 +102,7 @@ impl Sender {
                 }
                 uncertain(error)
             }
+            Some(Err(AttemptError::ReplyNotStored)) => reply_not_stored(),
             Some(Err(error)) => return Err(error),
             None => uncertain(format!("{} is sick", installed.name(leader))),
         };
@@ -134,11 +135,7 @@ impl Sender {
         while Instant::now() < until && unknown_outcomes < UNKNOWN_OUTCOMES_MAX {
             match self.send_copy(keys, &transaction, &execute).await {
                 Ok(reply) => return Some(Ok(reply)),
-                Err(AttemptError::Request(RequestError::Uncertain(reason)))
-                    if reason.contains(REPLY_NOT_STORED) =>
-                {
-                    return first_copy?.await.ok().map(Ok);
-                }
+                Err(AttemptError::ReplyNotStored) => return first_copy?.await.ok().map(Ok),
                 Err(AttemptError::Request(RequestError::Uncertain(_))) => {
                     (unknown_outcomes, first_copy) = (unknown_outcomes + 1, None);
                     continue;
@@ -231,6 +228,7 @@ impl Sender {
 fn known_outcome(first_copy: Reply, refusal: &AttemptError) -> Option<Reply> {
     match first_copy {
         Err(AttemptError::Request(RequestError::Uncertain(_) | RequestError::Storage(_))) => None,
+        Err(AttemptError::ReplyNotStored) => None,
         // The demoted leader has left the transaction to the new one.
         Err(AttemptError::Retry | AttemptError::RingChanged(_)) => Some(Err(refusal.clone())),
         known => Some(known),

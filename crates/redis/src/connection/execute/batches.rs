@@ -49,8 +49,8 @@ pub(super) fn first_item(command: &Command) -> Option<usize> {
 }
 
 /// Replaces an error whose code may imply that the command has had no effect.
-fn failed_midway(error: &CommandError) -> CommandError {
-    RequestError::Uncertain(error.text_for_part()).into()
+fn failed_midway(error: CommandError) -> CommandError {
+    RequestError::Uncertain(error.into_partial().to_string()).into()
 }
 
 async fn run_with(server: &Server, command: &Command, arguments: Vec<Bytes>) -> Result<Reply, CommandError> {
@@ -72,7 +72,7 @@ async fn run_batches(
                 batch_items = batch.len() / 2;
             }
             Err(error) if first + items.len() < command.arguments.len() && command.spec.id != Id::BfMexists => {
-                return Err(failed_midway(&error));
+                return Err(failed_midway(error));
             }
             reply => {
                 on_reply(&reply?.encoded(command.scope.protocol));
@@ -110,7 +110,7 @@ async fn load_chunk(server: &Server, command: &Command) -> Result<Reply, Command
         let end = Bytes::from(iterator.to_string());
         iterator -= part.len();
         let loaded = run_with(server, command, [&arguments[..2], &[end, part]].concat()).await;
-        loaded.map_err(|error| if has_written { failed_midway(&error) } else { error })?;
+        loaded.map_err(|error| if has_written { failed_midway(error) } else { error })?;
     }
     Ok(Reply::OK)
 }

@@ -12,7 +12,7 @@ use crate::commands::scan::{self, ScanOptions};
 use crate::connection::memory::{MEMORY_WAIT_DIVISOR, RETRY_INTERVAL};
 use crate::database::Database;
 use crate::keyspace::{ATTEMPTS_MAX, Scope, Store, read_majority};
-use crate::protocol::error::CommandError;
+use crate::protocol::error::{AbortCause, CommandError};
 use crate::protocol::reply::Reply;
 use crate::scripting::scripts;
 use crate::state::command::Command;
@@ -294,16 +294,22 @@ async fn run_program(
         keys.extend(result.other_slot_keys);
         if origin == Origin::Pipeline && !result.missing_listings.is_empty() {
             // A listing would lack the keys that the earlier commands of the program create.
-            return Err(CommandError::Aborted(String::from("ERR a script that lists keys must execute alone")));
+            return Err(CommandError::Aborted(
+                AbortCause::Other,
+                String::from("ERR a script that lists keys must execute alone"),
+            ));
         }
         for listing in result.missing_listings {
             program.options.listings.push(list_keys(server, listing, consistency, user).await?);
         }
     }
-    Err(CommandError::Aborted(format!(
-        "ERR the script needs more than {ATTEMPTS_MAX} runs to find its keys; nothing was written. Declare its keys, \
+    Err(CommandError::Aborted(
+        AbortCause::Other,
+        format!(
+            "ERR the script needs more than {ATTEMPTS_MAX} runs to find its keys; nothing was written. Declare its keys, \
          and call KEYS and SCAN outside it"
-    )))
+        ),
+    ))
 }
 
 /// Lists the keys that match a script's pattern. The listing is not part of the transaction.

@@ -107,6 +107,21 @@ pub(super) async fn exec(server: &Server, command: &mut Command) -> Result<Reply
         watched.lock().values().map(|watch| Some(watch.as_ref()?.state.clone())).collect();
     let watched = watched
         .ok_or(CommandError::Fixed("EXECABORT Transaction discarded because a watched key could not be read."))?;
+    match execute_queued(server, commands, watched).await {
+        Ok(true) => Ok(Reply::Array(commands.iter_mut().map(Command::take_reply).collect())),
+        Ok(false) => Ok(Reply::NullArray),
+        // Even in an atomic `EXEC`, commands such as `FUNCTION LOAD` execute before the transaction.
+        Err(error) if commands.iter().any(has_written) => Err(error.into_partial()),
+        Err(error) => Err(error),
+    }
+}
+
+/// Executes the commands of an `EXEC`, atomically if possible. Returns `false` if a watched key has changed.
+async fn execute_queued(
+    server: &Server,
+    commands: &mut [Command],
+    watched: Vec<WatchedKey>,
+) -> Result<bool, CommandError> {
     let has_ring = server.store.ring().is_some();
     let mode = server.cross_slot_transactions();
     // The keys include the watched keys. They are `None` if a command such as `KEYS` accesses keys that it does not name.
@@ -144,11 +159,7 @@ pub(super) async fn exec(server: &Server, command: &mut Command) -> Result<Reply
             run_slot_by_slot(server, commands, watched).await?
         }
     };
-    Ok(if is_executed {
-        Reply::Array(commands.iter_mut().map(Command::take_reply).collect())
-    } else {
-        Reply::NullArray
-    })
+    Ok(is_executed)
 }
 
 /// Executes commands as one transaction. Returns `false`, with nothing written, if a bulk `EXEC` exceeds the limits of a
@@ -197,12 +208,15 @@ async fn run_or_divide(server: &Server, commands: &mut [Command]) -> Result<bool
     Ok(true)
 }
 
+/// Whether a command that writes has succeeded.
+fn has_written(command: &Command) -> bool {
+    let writes = command.spec.access == Access::Write || command.spec.is_flush();
+    writes && matches!(&command.outcome, Some(Ok(reply)) if !reply.is_error())
+}
+
 /// If some parts of an `EXEC` have written and others have failed, makes the errors say so. Errors that Redis would also return stay
 /// unchanged.
 fn report_partial_effect(commands: &mut [Command]) {
-    let has_written = |command: &Command| {
-        command.spec.access != Access::Read && matches!(&command.outcome, Some(Ok(reply)) if !reply.is_error())
-    };
     if !commands.iter().any(has_written) {
         return;
     }
@@ -211,13 +225,13 @@ fn report_partial_effect(commands: &mut [Command]) {
         if matches!(
             error,
             Request(_)
-                | Aborted(_)
+                | Aborted(..)
                 | MemoryLimit { .. }
                 | NeedsMemory { .. }
                 | ReplyTooLarge { .. }
                 | TooManyElements { .. }
         ) {
-            *error = CommandError::Other(error.text_for_part());
+            *error = error.clone().into_partial();
         }
     }
 }

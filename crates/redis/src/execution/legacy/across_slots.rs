@@ -398,7 +398,7 @@ impl CrossSlotExecutor {
         let ProgramResult { watched_changed, write_timestamps, .. } =
             ProgramResult::parse(answer.map_err(|error| progress.classify_error(error))?).map_err(|error| {
                 match error {
-                    CommandError::Aborted(reason) if !progress.slots.is_empty() => {
+                    CommandError::Aborted(_, reason) if !progress.slots.is_empty() => {
                         progress.classify_error(RequestError::Invalid(reason)).into()
                     }
                     error => error,

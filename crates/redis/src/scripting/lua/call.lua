@@ -38,4 +38,5 @@ local function to_error_reply(err)
 end
 local ok, result = xpcall(function() return callback(keys, arguments) end, to_error_reply)
 if not ok and type(result) ~= "table" then error(result, 0) end
+if not ok then result.is_raised = true end
 return result

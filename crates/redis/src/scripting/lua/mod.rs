@@ -163,7 +163,7 @@ pub(crate) fn eval(
             if !reusable
                 || matches!(error, CommandError::ReplyTooLarge { .. } | CommandError::TooManyElements { .. }) =>
         {
-            store.abort(error.to_string());
+            store.abort(error);
         }
         _ => {}
     }
@@ -325,6 +325,10 @@ impl Interpreter {
             return (Err(CommandError::Fixed(reason)), false);
         }
         match result {
+            // `call.lua` catches the error of a function, to add its position, and returns it with this mark.
+            Ok((true, Value::Table(error))) if error.raw_get("is_raised").unwrap_or(false) => {
+                (Err(CommandError::Other(values::error_text(&Value::Table(error), "", last_line))), true)
+            }
             Ok((true, value)) => (values::to_reply(&value, protocol), true),
             Ok((false, error)) => (Err(CommandError::Other(values::error_text(&error, sha, last_line))), true),
             // The sandbox catches the errors of scripts, so this error comes from outside the script.
@@ -467,7 +471,7 @@ mod tests {
             let mut call = |name: &'static str| {
                 let state = ScriptState::new(empty_snapshot(), Scope::default());
                 let (key, arguments) = (Bytes::from("key"), ["argument", name].map(Bytes::from));
-                interpreter.run(state, &script, &[key], &arguments).0.unwrap()
+                interpreter.run(state, &script, &[key], &arguments).0.unwrap_or_else(Reply::from)
             };
             let echoed = ["key", "argument"].map(|text| Reply::Bulk(Bytes::from(text)));
             assert_eq!(call("echo"), Reply::Array([&echoed[..], &[Reply::Integer(1)]].concat()));

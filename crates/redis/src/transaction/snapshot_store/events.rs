@@ -25,10 +25,14 @@ impl SnapshotStore {
         if !state.returns_events || state.undo_log.is_empty() {
             return;
         }
-        let written: HashSet<&Bytes> = state.undo_log.iter().map(|(key, _)| key).collect();
         // Ignore expiry here. A separate event is published when the key is found to have expired.
         let exists =
             |key: &Bytes| state.objects.get(key).is_some_and(|object| object.visible_ignoring_expiry().is_some());
+        // A deletion that replaces only hidden siblings has no event, because the key did not exist for Redis commands.
+        let now_ms = state.write_context.now_ms;
+        let changes =
+            state.undo_log.iter().filter(|(key, before)| before.visible(now_ms).is_some() || exists(key));
+        let written: HashSet<&Bytes> = changes.map(|(key, _)| key).collect();
         let events = build(&|key| written.contains(key).then(|| exists(key)));
         let handler_events = take(&mut state.handler_events);
         for mut event in events.into_iter().chain(handler_events) {

@@ -71,7 +71,6 @@ impl Coordinator {
         let started = Instant::now();
         let mut group = Group { quorum, installed, started, queries: Vec::new() };
         let mut start = |position, key: &Bytes| {
-            quorum.check_key(key).ok()?;
             let token = group.installed.view.token(key);
             let permit = uses_local_copies.then(|| quorum.replica.try_permit(token, key));
             let key_read = self.key_read(&group.installed, (token, key), options, permit.flatten());

@@ -1,0 +1,15 @@
+//! Classifies the errors of programs that nodes of version 0.10.0 and earlier have aborted. Those nodes send only a text. They also
+//! classify the errors of later versions in this way, so the texts must not change.
+
+use crate::protocol::error::AbortCause;
+
+const TIME_LIMIT: &str = "ERR the script was stopped: it ran for longer than a second; nothing was written";
+
+pub(super) fn abort_cause(text: &str) -> AbortCause {
+    match text {
+        TIME_LIMIT => AbortCause::TimeLimit,
+        _ if text.starts_with("OVERLOADED") => AbortCause::Overloaded,
+        _ if text.starts_with("ERR invalid request:") => AbortCause::TransactionSize,
+        _ => AbortCause::Other,
+    }
+}
