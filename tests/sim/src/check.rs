@@ -8,6 +8,7 @@
 use crate::copies::is_deleted;
 use crate::freshness;
 use crate::history::{Kind, Op, Outcome};
+use crate::refusals;
 use crate::scenario::NODES_MAX;
 use crate::shared::{MissedWrite, Shared};
 use crate::shown;
@@ -39,7 +40,7 @@ pub fn reply(shared: &Shared, op: &Op) {
             nothing_invented(shared, op, values);
             strict_read_sees_strict_writes(shared, op);
         }
-        Outcome::Unknown | Outcome::Failed(_) => {}
+        Outcome::Unknown | Outcome::Refused(_) | Outcome::Failed(_) => {}
     }
 }
 
@@ -306,9 +307,10 @@ fn copies_in_list(
 /// Checks at the end of a run that all replicas of a key have the same object, and that it contains exactly the writes that were
 /// not replaced.
 pub fn final_state(shared: &Shared) {
-    // Two other workloads have their own checks: read-modify-write commands, and writes that must never be undone.
+    // Other workloads have their own checks.
     updates::check_final_state(shared);
     freshness::check_final_state(shared);
+    refusals::check_final_state(shared);
     for message in shared.oracle.lock().take_invalid_objects() {
         shared.report_violation("dots-are-unique", message);
     }

@@ -9,6 +9,7 @@ use crate::history::{Kind, Op, OpId, Outcome};
 use crate::host::{GRPC_PORT, name};
 use crate::links::CLIENTS;
 use crate::oracle::{payload, writer_of_bytes};
+use crate::refusals::promises_nothing_written;
 use crate::resp::{Connections, Reply};
 use crate::scenario::{pick, rng_stream};
 use crate::shared::{Phase, Shared, Volume};
@@ -28,6 +29,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tonic::transport::Channel;
+use tonic_types::StatusExt;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// A quorum size of zero selects the cluster's default.
@@ -289,7 +291,10 @@ impl Client {
                 if status.code() != tonic::Code::Unavailable || status.message().contains("transport") {
                     self.grpc.remove(&request.node);
                 }
-                (Outcome::Failed(status.message().to_owned()), None)
+                let is_refused =
+                    status.get_details_error_info().is_some_and(|info| info.reason == "NOTHING_WRITTEN");
+                let message = status.message().to_owned();
+                (if is_refused { Outcome::Refused(message) } else { Outcome::Failed(message) }, None)
             }
             Err(_) => {
                 self.grpc.remove(&request.node);
@@ -325,6 +330,7 @@ impl Client {
         };
         let outcome = match (self.resp.call(request.node, arguments).await, request.kind) {
             (None, _) => Outcome::Unknown,
+            (Some(Reply::Error(error)), _) if promises_nothing_written(&error) => Outcome::Refused(error),
             (Some(Reply::Error(error)), _) => Outcome::Failed(error),
             (Some(Reply::Bulk(Some(context))), Kind::Put) => {
                 return (Outcome::Written, parse_context(&context).ok());

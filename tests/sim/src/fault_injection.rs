@@ -82,6 +82,7 @@ const BOUNDED_METADATA: &str = "a key's metadata is bounded";
 const EXPIRY: &str = "a key expires when it is due, and not before";
 const NO_GAP: &str = "a connected subscriber gets every message";
 const UNDISTURBED: &str = "a crash without debts disconnects nobody";
+const ERRORS: &str = "an error says whether anything was written";
 const CLOCKS: &str = "a wrong clock does not advance other clocks";
 
 /// The deliberate bugs that the simulation must find. `planted.txt` lists the others.
@@ -89,6 +90,7 @@ pub const BUGS: &[Bug] = &[
     bug("crash-of-publisher-ignored", NO_GAP),
     bug("debt-not-stated", NO_GAP).found_by(ScriptedScenario::CrashOfPublisher),
     bug("witnesses-not-asked", UNDISTURBED).found_by(ScriptedScenario::CrashOfPublisher),
+    bug("partial-write-not-reported", ERRORS).found_by(ScriptedScenario::PartialWrites),
     bug("ack-before-sync", DURABLE),
     bug("disk-without-sync", DURABLE),
     bug("disk-without-directory-sync", DURABLE),

@@ -30,7 +30,9 @@ pub enum Kind {
 pub enum Outcome {
     /// No reply has arrived. A write may or may not have been stored.
     Unknown,
-    /// An error. A write may or may not have been stored.
+    /// An error that promises that nothing was written.
+    Refused(String),
+    /// Any other error. A write may or may not have been stored.
     Failed(String),
     /// A write was acknowledged.
     Written,

@@ -19,6 +19,8 @@ pub const PEER_PORT: u16 = 7400;
 /// An object's version vector is pruned once it has more than this many obsolete entries. The limit is low, because a run is too
 /// short to accumulate many entries.
 pub const VECTOR_ENTRIES_MAX: usize = 2;
+/// The limit for keys. It is low, so that a key above it is cheap to send.
+pub const KEY_BYTES_MAX: usize = 500;
 
 /// Host name of a node.
 #[must_use]
@@ -82,6 +84,7 @@ pub async fn run(shared: Arc<Shared>, node: usize) {
 
 fn limits(scenario: &Scenario) -> Limits {
     Limits {
+        key_bytes_max: KEY_BYTES_MAX,
         request_timeout: scenario.request_timeout,
         replica_timeout: scenario.replica_timeout,
         anti_entropy_interval: scenario.anti_entropy_interval,

@@ -23,6 +23,7 @@ pub mod network;
 pub mod operator;
 pub mod oracle;
 pub mod planted;
+pub mod refusals;
 pub mod resp;
 pub mod scenario;
 pub mod scheduler;

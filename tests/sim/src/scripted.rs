@@ -78,6 +78,8 @@ pub enum ScriptedScenario {
     ExpiryDuringOutage,
     /// A node that publishes crashes twice: first without debts, and then while one node lacks its messages.
     CrashOfPublisher,
+    /// Half of the disks are full, so commands with several keys fail for some of them.
+    PartialWrites,
     /// A continuous archive runs during the seed's random faults.
     ArchiveRandomFaults,
     /// The only logs that list a write are lost or unreachable.
@@ -126,6 +128,7 @@ impl ScriptedScenario {
         let nodes = match self {
             Self::StrayCopies | Self::ReturningVolume | Self::SupersededWrite | Self::ExpiryDuringOutage => 4,
             // Six nodes allow two disjoint preference lists.
+            Self::PartialWrites => 6,
             _ if self.is_about_transactions() => 6,
             _ => 3,
         };
@@ -190,6 +193,7 @@ impl ScriptedScenario {
             Self::SupersededWrite => harness.superseded_write().await,
             Self::ExpiryDuringOutage => harness.expiry_during_outage().await,
             Self::CrashOfPublisher => harness.crash_of_publisher().await,
+            Self::PartialWrites => harness.partial_writes().await,
             Self::ArchiveRandomFaults => ArchiveRun::check(&harness, ArchiveRun::random_faults).await,
             Self::ArchiveLostLogs => ArchiveRun::check(&harness, ArchiveRun::lost_logs).await,
             Self::ArchiveHints => ArchiveRun::check(&harness, ArchiveRun::hints).await,

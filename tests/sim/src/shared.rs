@@ -133,6 +133,8 @@ pub struct Shared {
     pub freshness_history: Mutex<freshness::History>,
     /// The keys of the `expiry` workload.
     pub expiry_history: Mutex<expiry::History>,
+    /// The keys of the `refusals` workload that must never be written.
+    pub refusals: Mutex<Vec<crate::refusals::Refusal>>,
     /// Pub/Sub messages and their subscribers.
     pub messages: Mutex<crate::subscribers::History>,
     /// The final contents of the keys in `updates`.
@@ -199,6 +201,7 @@ impl Shared {
             history: Mutex::new(Vec::new()),
             updates: Mutex::default(),
             freshness_history: Mutex::default(),
+            refusals: Mutex::default(),
             messages: Mutex::default(),
             expiry_history: Mutex::default(),
             final_contents: Mutex::default(),

@@ -14,17 +14,18 @@ use crate::host;
 use crate::links::CLIENTS;
 use crate::metadata_size;
 use crate::nemesis::Nemesis;
+use crate::refusals;
 use crate::scenario::{Fault, Scenario, rng_stream};
 use crate::scheduler::{ClockRate, Scheduler};
 use crate::shared::{Finding, Phase, Shared};
 use crate::trace;
 use crate::transactions;
 use crate::updates;
+use annulus_replication::invariant::{self, Invariant};
 use annulus_replication::storage::Keyspace;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 /// Maximum time for a cluster to settle after the last fault.
@@ -50,8 +51,6 @@ const FOCUSED_TRANSACTION_CLIENTS: u64 = 10;
 const CHECKING_CLIENT: u64 = 200;
 /// Selects the scheduler's random number stream among those derived from the seed.
 const SCHEDULER_RNG_STREAM: u64 = 6;
-
-static PANICS: AtomicU32 = AtomicU32::new(0);
 
 /// The result of a run.
 #[derive(Clone, Debug)]
@@ -85,18 +84,19 @@ pub struct Outcome {
 pub fn run(scenario: Scenario, verbose: bool) -> Outcome {
     let shared = Shared::new(scenario, verbose);
     shared.trace.log(|| format!("{:?}", shared.scenario));
-    count_panics();
+    invariant::count_panics();
     let mut nemesis =
         Nemesis::new(&shared, Scheduler::new(rng_stream(shared.scenario.seed, SCHEDULER_RNG_STREAM)));
     if let Err(error) = step_until_done(&shared, &mut nemesis) {
         shared.report_violation("run-terminates", format!("{error:#}"));
     }
-    if PANICS.load(Ordering::Relaxed) > 0 {
+    let mut failures = invariant::failures();
+    if failures.remove(&Invariant::NoPanic).is_some() {
         shared.report_violation("no-panic", String::from("a task has panicked"));
     }
     // A planted bug must be found by a checker of what clients see.
     if std::env::var_os("ANNULUS_PLANTED").is_none() {
-        for (invariant, failures) in annulus_replication::invariant::failures() {
+        for (invariant, failures) in failures {
             shared.report_violation("invariants-hold", format!("{invariant:?} has failed {failures} times"));
         }
     }
@@ -138,6 +138,7 @@ async fn run_chaos_phase(shared: &Arc<Shared>) -> anyhow::Result<()> {
         .collect();
     let update_clients = (1..=UPDATE_CLIENTS).map(|number| updates::Client::new(shared, number).run());
     clients.extend(update_clients.map(tokio::task::spawn_local));
+    clients.push(tokio::task::spawn_local(refusals::Client::new(shared).run()));
     if shared.scenario.checks_freshness {
         let freshness_clients = (1..=FRESHNESS_CLIENTS).map(|number| freshness::Client::new(shared, number).run());
         clients.extend(freshness_clients.map(tokio::task::spawn_local));
@@ -284,13 +285,4 @@ fn outcome(shared: &Shared, simulated: Duration, faults: BTreeMap<Fault, u32>) -
         simulated,
         faults,
     }
-}
-
-/// Counts panics. A panic ends only its own task, but must fail the run.
-fn count_panics() {
-    let previous_hook = std::panic::take_hook();
-    std::panic::set_hook(Box::new(move |info| {
-        PANICS.fetch_add(1, Ordering::Relaxed);
-        previous_hook(info);
-    }));
 }

@@ -172,3 +172,8 @@ fn deletions_and_flushes_are_archived() {
 fn recovery_points_are_valid_under_random_faults() {
     run_scripted("archive-random-faults");
 }
+
+#[test]
+fn errors_say_whether_a_part_was_written() {
+    run_scripted("partial-writes");
+}

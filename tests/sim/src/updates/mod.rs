@@ -10,13 +10,11 @@ mod linearizability;
 pub use check::{check_final_state, read};
 pub use client::{Client, read_all_keys};
 
+use crate::refusals::promises_nothing_written;
 use crate::resp::Reply;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::time::Duration;
-
-/// Errors that guarantee that nothing was written, according to `docs/redis.md`.
-const NOTHING_WRITTEN: [&str; 4] = ["LOADING", "OVERLOADED", "TRYAGAIN", "DISKFULL"];
 
 /// A write command, without its key. Except in `Replace`, a `Bytes` argument is the member or field name.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -67,9 +65,7 @@ impl Outcome {
     #[must_use]
     pub fn from_reply(reply: Option<Reply>) -> Self {
         match reply {
-            Some(Reply::Error(error)) if NOTHING_WRITTEN.iter().any(|prefix| error.starts_with(prefix)) => {
-                Self::NotExecuted
-            }
+            Some(Reply::Error(error)) if promises_nothing_written(&error) => Self::NotExecuted,
             // An array (`Array` or `Mixed`) is an unexpected reply, so it says nothing about the outcome.
             None | Some(Reply::Error(_) | Reply::Array(_) | Reply::Mixed(_)) => Self::Uncertain,
             Some(Reply::Bulk(None)) => Self::Acknowledged(Bytes::from_static(b"nil")),
