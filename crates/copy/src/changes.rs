@@ -290,9 +290,13 @@ async fn subscribe(
     Ok(ChangeFeed::Notifications { task: AbortOnDropHandle::new(task), is_enabled })
 }
 
-/// Returns the key of a notification, whose channel is `__keyevent@DATABASE__:EVENT`.
+/// Returns the changed key of a notification, whose channel is `__keyevent@DATABASE__:EVENT`.
 fn notification_key(message: &[Bytes]) -> Option<Key> {
     let [kind, _, channel, name] = message else { return None };
+    // Reading such a key would cause the next miss.
+    if channel.ends_with(b":keymiss") {
+        return None;
+    }
     let rest = channel.strip_prefix(b"__keyevent@").filter(|_| kind == "pmessage")?;
     let digits = rest.iter().take_while(|byte| byte.is_ascii_digit()).count();
     let database = std::str::from_utf8(&rest[..digits]).ok()?.parse().ok()?;
@@ -349,6 +353,7 @@ mod tests {
         let key = message(["pmessage", pattern, "__keyevent@12__:del", "a"]);
         assert_eq!(key, Some(Key { database: 12, name: Bytes::from_static(b"a") }));
         assert_eq!(message(["message", pattern, "__keyevent@12__:del", "a"]), None);
+        assert_eq!(message(["pmessage", pattern, "__keyevent@12__:keymiss", "a"]), None);
         assert_eq!(message(["pmessage", pattern, "news", "a"]), None);
     }
 }

@@ -174,7 +174,8 @@ impl Copier {
             }
             let is_in_sync =
                 self.failure.is_none() && (self.once || self.unverified.is_empty() && !self.found_difference);
-            let may_finish = reached_cutover && is_drained && !is_scanning && is_in_sync;
+            let is_consistent = |source: &Source| source.topology.inconsistency().is_none();
+            let may_finish = reached_cutover && is_drained && !is_scanning && is_in_sync && is_consistent(source);
             // The last values count only if their servers still have the same roles and slots afterwards.
             if may_finish || Instant::now() >= self.next_topology_poll {
                 source.topology.refresh().await?;
@@ -184,7 +185,7 @@ impl Copier {
             // Once no pass remains, the cluster mirrors the source, so `check_source_data_loss` applies again.
             self.may_shrink &= self.pass.is_some();
             self.report_progress(source);
-            if may_finish && self.pass.is_none() {
+            if may_finish && is_consistent(source) && self.pass.is_none() {
                 return Ok(());
             }
             self.advance_cutover(source).await?;
@@ -457,8 +458,9 @@ impl Copier {
         let age = changes.age(Instant::now());
         let backlog = format!("{} changes pending, the oldest for {age:.1?}", changes.len());
         drop(changes);
-        let activity = match (&self.failure, &self.pass) {
-            (Some(failure), _) => failure.clone(),
+        let inconsistency = source.topology.inconsistency().map(|inconsistency| inconsistency.to_string());
+        let activity = match (self.failure.clone().or(inconsistency), &self.pass) {
+            (Some(problem), _) => problem,
             (_, Some(Pass::Source { compare: false, .. })) => String::from("copying"),
             (_, Some(_)) => format!("comparing all keys, because {}", self.pass_reason),
             _ if self.is_cutover_requested() => {
@@ -493,7 +495,7 @@ fn cutover_instructions(source: &Source) -> String {
     } else {
         key
     };
-    format!("To switch, stop the applications, and then {commands} at the source")
+    format!("To switch, stop the applications, and then {commands} at the source's primary")
 }
 
 /// Describes a cluster that has received all changes.

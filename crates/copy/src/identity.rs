@@ -38,6 +38,7 @@ pub enum Role {
         /// The server from which it replicates, which may be another replica.
         upstream: Address,
         is_connected: bool,
+        is_writable: bool,
     },
 }
 
@@ -74,6 +75,7 @@ impl ServerInfo {
                     port: field("master_port").and_then(|port| port.parse().ok()).unwrap_or_default(),
                 },
                 is_connected: field("master_link_status") != Some("down"),
+                is_writable: field("slave_read_only") == Some("0"),
             },
             _ => Role::Primary,
         };
@@ -92,7 +94,7 @@ impl ServerInfo {
 
     /// Fails if the server at `address` is a replica that receives no changes, so that its data may be of any age.
     pub fn require_connected(&self, address: &Address) -> Result<(), SourceError> {
-        let Role::Replica { upstream, is_connected: false } = &self.role else { return Ok(()) };
+        let Role::Replica { upstream, is_connected: false, .. } = &self.role else { return Ok(()) };
         Err(SourceError::Transient(format!(
             "the replica at {address} is not connected to its primary {upstream}, and may lack data. If the primary is gone for good, promote the replica with REPLICAOF NO ONE"
         )))
@@ -201,7 +203,7 @@ mod tests {
             run_id: Some(String::from("a")),
             replication_id: Some(String::from("b")),
             offset: Some(12),
-            role: Role::Replica { upstream, is_connected: true },
+            role: Role::Replica { upstream, is_connected: true, is_writable: false },
             is_in_cluster: false,
         };
         assert_eq!(info("up"), expected);

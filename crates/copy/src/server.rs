@@ -6,7 +6,7 @@
 use super::changes::{ChangeFeed, ChangeQueue, Stream, StreamPosition};
 use super::config::{Address, SourceConfig};
 use super::cutover::{CutoverRequest, Listener};
-use super::identity::{Endpoint, ServerInfo};
+use super::identity::{Endpoint, Role, ServerInfo};
 use super::link::{Link, SourceError};
 use super::values::Reader;
 use std::sync::Arc;
@@ -31,12 +31,20 @@ pub struct Server {
     pub node_id: Option<String>,
     /// Why the proof is incomplete, so that the cutover must compare all keys.
     pub missing_proof: Option<String>,
-    /// `None` if the replication stream delivers the cutover message.
-    listener: Option<Listener>,
+    messages: Messages,
     /// The server's identity and role when its feed started.
     info: ServerInfo,
     /// If the server is a replica, a connection to its primary, unless that cannot be reached.
     primary: Option<Link>,
+}
+
+/// How the cutover message arrives from a server.
+enum Messages {
+    Replicated,
+    Subscribed(Listener),
+    /// The server is a replica whose primary cannot be reached. A subscriber could not tell whether a message has come from the
+    /// primary, behind all writes, or was published on the replica.
+    Ignored,
 }
 
 impl Server {
@@ -53,8 +61,7 @@ impl Server {
         let mut primary = None;
         let stream = async {
             if info.is_replica() {
-                let unreachable = |why| SourceError::Refused(format!("its primary cannot be reached: {why}"));
-                primary = Some(endpoint.connect_to_primary(&info).await.map_err(unreachable)?);
+                primary = Some(connect_to_primary(&endpoint, &info, earlier_positions).await?);
             }
             let Feeds { changes, cutover_request, .. } = feeds;
             let stream = Stream::start(&endpoint, &mut link, changes, cutover_request, earlier_positions).await?;
@@ -64,6 +71,10 @@ impl Server {
             Ok(stream)
         };
         let (feed, missing_proof) = match stream.await {
+            Ok(stream) if matches!(info.role, Role::Replica { is_writable: true, .. }) => {
+                let why = format!("the replica at {address} accepts writes, which it does not replicate");
+                (ChangeFeed::Stream(stream), Some(why))
+            }
             Ok(stream) => (ChangeFeed::Stream(stream), None),
             Err(SourceError::Refused(why)) => {
                 tracing::info!(server = %address, why, "no replication stream: using keyspace notifications");
@@ -77,12 +88,14 @@ impl Server {
             info.replication_id = Some(position.replication_id.clone());
         }
         // A cluster sends messages over its own bus, and does not replicate them.
-        let listener = if info.is_in_cluster || feed.position().is_none() {
-            Some(Listener::start(endpoint, feeds.cutover_request.clone()).await)
+        let messages = if feed.position().is_some() && !info.is_in_cluster {
+            Messages::Replicated
+        } else if info.is_replica() && primary.is_none() {
+            Messages::Ignored
         } else {
-            None
+            Messages::Subscribed(Listener::start(endpoint, feeds.cutover_request.clone()).await)
         };
-        Ok(Self { reader: Reader::new(link), feed, listener, node_id: None, missing_proof, info, primary })
+        Ok(Self { reader: Reader::new(link), feed, messages, node_id: None, missing_proof, info, primary })
     }
 
     pub fn address(&self) -> &Address {
@@ -90,7 +103,11 @@ impl Server {
     }
 
     pub fn receives_cutover_message(&self) -> bool {
-        self.listener.as_ref().is_none_or(Listener::is_subscribed)
+        match &self.messages {
+            Messages::Replicated => true,
+            Messages::Subscribed(listener) => listener.is_subscribed(),
+            Messages::Ignored => false,
+        }
     }
 
     pub fn is_replica(&self) -> bool {
@@ -141,4 +158,21 @@ impl Server {
     fn failover(&self) -> SourceError {
         SourceError::Transient(format!("the server at {} has a new role or a new primary", self.address()))
     }
+}
+
+/// Connects to the primary of a replica. A failure counts as a refusal, unless an earlier stream has reached this primary.
+async fn connect_to_primary(
+    replica: &Endpoint,
+    info: &ServerInfo,
+    earlier_positions: &[Arc<StreamPosition>],
+) -> Result<Link, SourceError> {
+    replica.connect_to_primary(info).await.map_err(|error| {
+        let why = format!("its primary cannot be reached: {error}");
+        let mut earlier_ids = earlier_positions.iter().map(|position| &position.replication_id);
+        if earlier_ids.any(|id| Some(id) == info.replication_id.as_ref()) {
+            SourceError::Transient(format!("{} is a replica, and {why}", replica.address))
+        } else {
+            SourceError::Refused(why)
+        }
+    })
 }

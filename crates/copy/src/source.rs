@@ -11,6 +11,7 @@ use super::topology::{ResumeState, Topology};
 use super::values::{BATCH_BYTES_MAX, BATCH_KEYS_MAX, Batch, SourceValue};
 use annulus_redis::dataset::Key;
 use bytes::Bytes;
+use dynamo::token::slot;
 use futures::future::try_join_all;
 use std::collections::BTreeMap;
 
@@ -113,7 +114,7 @@ impl Source {
     /// Returns the next page of keys, or `None` at the end. A key that exists throughout the scan is returned at least once, unless
     /// the topology changes.
     pub async fn scan(&mut self, from: &mut Cursor) -> Result<Option<Vec<Key>>, SourceError> {
-        let servers = from.servers.get_or_insert_with(|| self.topology.scan_order().rev().collect());
+        let servers = from.servers.get_or_insert_with(|| self.topology.start_scan().into_iter().rev().collect());
         while let Some(&server) = servers.last() {
             let reader = &mut self.topology.servers[server].reader;
             if from.databases.is_none() {
@@ -130,6 +131,7 @@ impl Source {
                 from.databases.as_mut().and_then(Vec::pop);
             }
             from.cursor = next;
+            self.topology.check_scanned(server, keys.iter().map(|key| slot(&key.name)).collect()).await?;
             return Ok(Some(keys));
         }
         Ok(None)
@@ -185,7 +187,7 @@ impl Source {
         keys.sort_unstable();
         let mut parts = vec![Vec::new(); self.topology.servers.len()];
         for key in keys {
-            parts[self.topology.owner(dynamo::token::slot(&key.name))].push(key);
+            parts[self.topology.owner(slot(&key.name))].push(key);
         }
         parts
     }

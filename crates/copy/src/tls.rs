@@ -12,7 +12,8 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, SubjectPublicKeyInfoDer, UnixTime};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{
-    AlertDescription, CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme,
+    AlertDescription, CertificateError, ClientConfig, DigitallySignedStruct, Error, OtherError, RootCertStore,
+    SignatureScheme,
 };
 use std::collections::BTreeMap;
 use std::io;
@@ -36,7 +37,7 @@ pub struct Tls {
 enum Trust {
     /// Only those in `REDIS_SERVER_CERT`, whatever their names, issuers and dates.
     Pinned(Vec<CertificateDer<'static>>),
-    /// Those in `REDIS_CA`, and those that they or a public CA have issued.
+    /// Self-signed ones in `REDIS_CA`, whatever their names, and those that a CA in `REDIS_CA` or a public CA has issued.
     Authorities {
         verifier: Arc<WebPkiServerVerifier>,
         private: Vec<CertificateDer<'static>>,
@@ -136,7 +137,7 @@ impl ServerCertVerifier for Verifier {
                 let verify =
                     |name| verifier.verify_server_cert(certificate, intermediates, name, ocsp_response, now);
                 match verify(server_name).or_else(|_| verify(source_name)) {
-                    Err(error) if private.contains(certificate) && !is_outside_validity_period(&error) => {
+                    Err(error) if private.contains(certificate) && is_usual_for_self_signed(&error) => {
                         Ok(ServerCertVerified::assertion())
                     }
                     verified => verified,
@@ -177,9 +178,15 @@ impl ServerCertVerifier for Verifier {
     }
 }
 
-fn is_outside_validity_period(error: &Error) -> bool {
-    use CertificateError::{Expired, ExpiredContext, NotValidYetContext};
-    matches!(error, Error::InvalidCertificate(Expired | ExpiredContext { .. } | NotValidYetContext { .. }))
+/// Returns whether a certificate is rejected only because it is a CA, or because of its name. Its dates have then been checked.
+fn is_usual_for_self_signed(error: &Error) -> bool {
+    match error {
+        Error::InvalidCertificate(CertificateError::NotValidForNameContext { .. }) => true,
+        Error::InvalidCertificate(CertificateError::Other(OtherError(cause))) => {
+            cause.downcast_ref() == Some(&webpki::Error::CaUsedAsEndEntity)
+        }
+        _ => false,
+    }
 }
 
 /// Returns the public key of a certificate. It uses the parser for trust anchors, because no other accepts version 1.

@@ -4,7 +4,7 @@
 //! has some of the slot's keys. Only the owner's redirections name it. A server is followed as soon as any reply names it.
 //!
 //! A change of the topology can show or hide keys without any command in a replication stream, and a scan can miss keys that move.
-//! The caller must therefore compare all keys after each change.
+//! The caller must therefore compare all keys after each change. It cannot finish while the cluster is [inconsistent](Inconsistency).
 
 use super::changes::StreamPosition;
 use super::config::{Address, SourceConfig};
@@ -18,8 +18,21 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 const SLOTS_MOVED: &str = "the source has moved hash slots";
-const OWNERS_DISPUTED: &str =
-    "the source's servers disagree about their hash slots (if this lasts, run redis-cli --cluster check)";
+const STRAY_KEYS: &str = "the source had keys that its clients could not reach";
+
+/// A state in which a cluster's clients do not reach all of its keys.
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum Inconsistency {
+    #[error(
+        "the source's servers disagree about the owners of hash slots. If this lasts, run redis-cli --cluster fix"
+    )]
+    DisputedOwners,
+    /// A failover causes this during a move, because a replica does not know that its primary's slot is moving.
+    #[error(
+        "{address} has keys of hash slot {slot}, to which no server redirects. If this lasts, run redis-cli --cluster fix --cluster-search-multiple-owners"
+    )]
+    StrayKeys { address: Address, slot: u16 },
+}
 
 /// The servers of a source, and their hash slots.
 pub struct Topology {
@@ -33,6 +46,10 @@ pub struct Topology {
     replicas: BTreeSet<Address>,
     /// Why changes may have been missed since the last call of `take_change`.
     change: Option<&'static str>,
+    /// Whether the servers named different owners at the last refresh.
+    is_disputed: bool,
+    /// A server and a slot in which the latest scan has found stray keys.
+    stray_keys: Option<(usize, u16)>,
     /// Why moving slots cannot be detected.
     probe_refusal: Option<String>,
     earlier_positions: Vec<Arc<StreamPosition>>,
@@ -54,6 +71,8 @@ pub struct ResumeState {
     positions: Vec<Arc<StreamPosition>>,
     /// All servers of the source. They are tried if the configured server is unreachable.
     addresses: BTreeSet<Address>,
+    /// The servers without slots. They may still have keys of a move that a failover has interrupted.
+    slotless: Vec<Address>,
     /// The last layout, unless the caller has yet to learn of a change.
     layout: Option<Layout<Address>>,
 }
@@ -77,6 +96,8 @@ impl Topology {
             layout: Layout { owners: Vec::new(), importers: BTreeMap::new() },
             replicas: BTreeSet::new(),
             change: None,
+            is_disputed: false,
+            stray_keys: None,
             probe_refusal: None,
             earlier_positions: previous.positions.clone(),
         };
@@ -85,6 +106,9 @@ impl Topology {
         } else {
             topology.layout.owners = topology.follow_owners(ranges).await?;
             topology.probe_all_slots().await?;
+            for address in &previous.slotless {
+                topology.follow_if_primary(address).await?;
+            }
         }
         topology.is_resumed = topology.servers.iter().all(|server| server.feed.is_resumed())
             && previous.layout == Some(topology.layout_by_address());
@@ -94,10 +118,14 @@ impl Topology {
 
     /// Returns the state that is needed to reconnect and resume.
     pub fn resume_state(&self) -> ResumeState {
+        let owns_slots = |server: usize| self.layout.owners.iter().any(|(_, owner)| *owner == server);
+        let slotless = (0..self.servers.len()).filter(|&server| !owns_slots(server));
+        let is_settled = self.change.is_none() && self.inconsistency().is_none();
         ResumeState {
+            slotless: slotless.map(|server| self.servers[server].address().clone()).collect(),
             positions: self.servers.iter().filter_map(|server| server.feed.position().cloned()).collect(),
             addresses: self.servers.iter().map(Server::address).chain(&self.replicas).cloned().collect(),
-            layout: self.change.is_none().then(|| self.layout_by_address()),
+            layout: is_settled.then(|| self.layout_by_address()),
         }
     }
 
@@ -109,6 +137,14 @@ impl Topology {
     /// Returns why all keys must be compared, if that has become necessary since the last call.
     pub fn take_change(&mut self) -> Option<&'static str> {
         self.change.take()
+    }
+
+    pub fn inconsistency(&self) -> Option<Inconsistency> {
+        let stray_keys = self.stray_keys.map(|(server, slot)| Inconsistency::StrayKeys {
+            address: self.servers[server].address().clone(),
+            slot,
+        });
+        self.is_disputed.then_some(Inconsistency::DisputedOwners).or(stray_keys)
     }
 
     /// Returns why the replication streams cannot prove that all changes were copied, so that the cutover must compare all keys.
@@ -123,13 +159,41 @@ impl Topology {
         owners.get(range).map_or(0, |(_, server)| *server)
     }
 
-    /// Returns the indexes of the servers in an order in which a scan misses no key that moves from an owner to its importer.
-    pub fn scan_order(&self) -> impl DoubleEndedIterator<Item = usize> {
+    /// Starts a scan, which looks for stray keys again. Returns the indexes of the servers, in an order in which the scan misses no
+    /// key that moves from an owner to its importer.
+    pub fn start_scan(&mut self) -> Vec<usize> {
+        self.stray_keys = None;
         // A replication stream reports each key that arrives. An importer without one is scanned again after all owners.
         let importers = self.layout.importers.values().copied();
         let again: BTreeSet<usize> =
             importers.filter(|&server| self.servers[server].feed.position().is_none()).collect();
-        (0..self.servers.len()).chain(again)
+        (0..self.servers.len()).chain(again).collect()
+    }
+
+    /// Checks that clients can reach `slots`, in which a scan has found keys on `server`.
+    pub async fn check_scanned(&mut self, server: usize, slots: BTreeSet<u16>) -> Result<(), SourceError> {
+        if self.is_standalone() || self.probe_refusal.is_some() {
+            return Ok(());
+        }
+        let unexpected =
+            slots.into_iter().filter(|&slot| self.owner(slot) != server && !self.imports(server, slot));
+        let keys: Vec<&[u8]> = unexpected.map(probe_key).collect();
+        let redirects = self.servers[server].reader.redirects(&keys).await?;
+        let moved = redirects.iter().filter(|redirect| redirect.kind == RedirectKind::Moved);
+        let foreign: Vec<u16> = moved.map(|redirect| redirect.slot).collect();
+        if foreign.is_empty() {
+            return Ok(());
+        }
+        // These slots may just have started to move.
+        self.probe(self.layout.importers.keys().chain(&foreign).copied().collect()).await?;
+        if let Some(slot) = foreign.into_iter().find(|&slot| !self.imports(server, slot)) {
+            self.stray_keys = Some((server, slot));
+        }
+        Ok(())
+    }
+
+    fn imports(&self, server: usize, slot: u16) -> bool {
+        self.layout.importers.get(&slot) == Some(&server)
     }
 
     /// Fails if a server has changed its role or history. Asks each server of a cluster who owns the slots.
@@ -144,11 +208,16 @@ impl Topology {
             views.push(self.follow_owners(ranges).await?);
         }
         views.dedup();
-        if views.len() > 1 {
-            self.change = Some(OWNERS_DISPUTED);
-        } else if let Some(owners) = views.pop().filter(|owners| *owners != self.layout.owners) {
-            self.layout.owners = owners;
+        let was_disputed = std::mem::replace(&mut self.is_disputed, views.len() > 1);
+        if let [owners] = &views[..]
+            && (was_disputed || *owners != self.layout.owners)
+        {
+            self.layout.owners.clone_from(owners);
             self.change = Some(SLOTS_MOVED);
+        }
+        if self.stray_keys.is_some() {
+            // Only another scan can show that they are gone.
+            self.change = Some(STRAY_KEYS);
         }
         self.probe(self.layout.importers.keys().copied().collect()).await
     }
@@ -213,6 +282,15 @@ impl Topology {
         }
         owners.sort_by_key(|(range, _)| *range.start());
         Ok(owners)
+    }
+
+    /// Follows the server at `address` if it is still a primary of a cluster.
+    async fn follow_if_primary(&mut self, address: &Address) -> Result<(), SourceError> {
+        let contact = contact(&self.feeds.config, address).await;
+        if contact.is_ok_and(|contact| !contact.info.is_replica() && !contact.ranges.is_empty()) {
+            self.follow(ClusterNode { address: address.clone(), id: None }).await?;
+        }
+        Ok(())
     }
 
     /// Returns the index of a node's server, and connects to it if it is new. A node is also recognized by its ID, because it may

@@ -109,7 +109,7 @@ pub struct Cluster {
 
 /// A hash slot that is moving between two primaries.
 pub struct Move {
-    slot: u16,
+    pub slot: u16,
     from: usize,
     to: usize,
 }
@@ -156,6 +156,23 @@ impl Cluster {
 
     pub fn id(&self, server: usize) -> Result<String> {
         query(&self.servers[server], "CLUSTER MYID")
+    }
+
+    /// Makes a primary without slots a replica.
+    pub fn add_replica(&self, replica: usize, primary: usize) -> Result<()> {
+        execute(&self.servers[replica], &format!("CLUSTER REPLICATE {}", self.id(primary)?))?;
+        self.wait_for_agreement()
+    }
+
+    /// Swaps the roles of a replica and its primary, without losing a write.
+    pub fn fail_over(&self, replica: usize, primary: usize) -> Result<()> {
+        let replica = &self.servers[replica];
+        wait_for_replica(replica, &self.servers[primary])?;
+        execute(replica, "CLIENT UNPAUSE")?;
+        execute(replica, "CLUSTER FAILOVER")?;
+        wait_until("the roles are swapped", || {
+            Ok(info(replica, "role")? == "master" && info(&self.servers[primary], "role")? == "slave")
+        })
     }
 
     /// Starts to move the slot of `key` to the primary `to`. Returns `None` if that primary owns the slot.

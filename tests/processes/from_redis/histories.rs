@@ -85,9 +85,8 @@ impl Sharded {
         let cluster = Cluster::start(&[0..=8191, 8192..=16_383], 3)?;
         let replicas = [3, 4];
         for (primary, replica) in replicas.into_iter().enumerate() {
-            execute(&cluster.servers[replica], &format!("CLUSTER REPLICATE {}", cluster.id(primary)?))?;
+            cluster.add_replica(replica, primary)?;
         }
-        cluster.wait_for_agreement()?;
         Ok(Self { cluster, primaries: [0, 1, 2], replicas, moving: None })
     }
 
@@ -96,13 +95,9 @@ impl Sharded {
     }
 
     fn fail_over(&mut self, shard: usize) -> Result<()> {
-        // A replica does not know that a slot is moving, so the source itself would lose keys.
+        // A replica does not know that a slot is moving, so the source would need a repair.
         self.finish_move()?;
-        let replica = &self.cluster.servers[self.replicas[shard]];
-        wait_for_replica(replica, &self.cluster.servers[self.primaries[shard]])?;
-        execute(replica, "CLIENT UNPAUSE")?;
-        execute(replica, "CLUSTER FAILOVER")?;
-        wait_until("the replica is promoted", || Ok(info(replica, "role")? == "master"))?;
+        self.cluster.fail_over(self.replicas[shard], self.primaries[shard])?;
         std::mem::swap(&mut self.primaries[shard], &mut self.replicas[shard]);
         self.cluster.wait_for_agreement()
     }

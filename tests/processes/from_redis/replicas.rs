@@ -2,7 +2,8 @@
 
 use super::connect;
 use super::deployments::{
-    MANUAL_LOGIN, create_manual_user, execute, lag, scans, start_balancer, start_replicated, wait_for_replica,
+    MANUAL_LOGIN, create_manual_user, execute, lag, query, scans, start_balancer, start_replicated,
+    wait_for_replica,
 };
 use super::world::{CopyProcess, compare, fill};
 use crate::backup::ONE_NODE;
@@ -116,7 +117,53 @@ fn primary_with_a_private_address_is_found_behind_the_balancer() -> Result<()> {
     let balanced = start_balancer([replica.port, primary.port].into_iter().cycle())?;
     let message = CopyProcess::start(&balanced, &ring, &["--once"])?.succeed()?;
     ensure!(!message.contains("compares all keys"), "{message}");
-    let message = CopyProcess::start(&replica.url(), &ring, &["--once", "--anew"])?.succeed()?;
+
+    // Without the primary, only the key shows that the replica has caught up. A message may have been sent to the replica.
+    let mut copy = CopyProcess::start(&replica.url(), &ring, &["--anew"])?;
+    copy.wait_for("all keys are equal")?;
+    ensure!(query::<u8>(replica, "PUBLISH annulus:copy switch")? == 0, "the copy has received the message");
+    execute(primary, "SET annulus:switch 1")?;
+    let message = copy.succeed()?;
+    execute(primary, "DEL annulus:switch")?;
     ensure!(message.contains("its primary cannot be reached"), "{message}");
+    compare(&mut primary.connect()?, &mut connect(&ring)?).map(drop)
+}
+
+#[test]
+#[ignore = "needs redis-server: make unit-system"]
+fn keys_that_were_written_on_the_replica_are_copied() -> Result<()> {
+    let servers = start_replicated(1)?;
+    let ring = Ring::start(&ONE_NODE)?;
+    let [primary, replica] = &servers[..] else { unreachable!() };
+    execute(replica, "CONFIG SET replica-read-only no")?;
+    let mut copy = CopyProcess::start(&replica.url(), &ring, &[])?;
+    copy.wait_for("all keys are equal")?;
+    execute(replica, "SET local 1")?;
+    execute(primary, "PUBLISH annulus:copy switch")?;
+    copy.succeed()?;
+    ensure!(compare(&mut replica.connect()?, &mut connect(&ring)?)? == 1);
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs redis-server: make unit-system"]
+fn stream_is_resumed_after_the_primary_was_unreachable() -> Result<()> {
+    let servers = start_replicated(1)?;
+    let ring = Ring::start(&ONE_NODE)?;
+    let [primary, replica] = &servers[..] else { unreachable!() };
+    fill(&mut primary.connect()?, 100)?;
+    servers.iter().try_for_each(|server| create_manual_user(server, &[]))?;
+    let mut copy = CopyProcess::start_with_env(&replica.url(), &ring, &[], &MANUAL_LOGIN)?;
+    copy.wait_for("all keys are equal")?;
+    let scans_before = scans(&servers)?;
+    execute(primary, "ACL SETUSER copy off")?;
+    execute(primary, "CLIENT KILL USER copy")?;
+    copy.wait_for("its primary cannot be reached")?;
+    execute(primary, "ACL SETUSER copy on")?;
+    change_three_keys(primary)?;
+    execute(primary, "SET annulus:switch 1")?;
+    copy.succeed()?;
+    ensure!(scans(&servers)? == scans_before, "the copy has compared all keys");
+    execute(primary, "DEL annulus:switch")?;
     compare(&mut primary.connect()?, &mut connect(&ring)?).map(drop)
 }

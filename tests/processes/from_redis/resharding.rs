@@ -10,8 +10,10 @@ use redis::Value;
 
 /// The primary that does not own the slots of `{a}` and `{empty}`.
 const OTHER_PRIMARY: usize = 0;
-/// The primary without slots.
+const OWNER: usize = 1;
+/// The primaries without slots.
 const NEW_PRIMARY: usize = 2;
+const SPARE: usize = 3;
 
 struct Fixture {
     cluster: Cluster,
@@ -24,7 +26,7 @@ struct Fixture {
 impl Fixture {
     /// Starts a cluster with 20 keys in the slot of `{a}`. Its user has the permissions of the manual, except those in `without`.
     fn start(without: &[&str]) -> Result<Self> {
-        let cluster = Cluster::start(&[0..=99, 100..=16_383], 1)?;
+        let cluster = Cluster::start(&[0..=99, 100..=16_383], 2)?;
         cluster.servers.iter().try_for_each(|server| create_manual_user(server, without))?;
         let router = Router::connect(&cluster.servers)?;
         let mut fixture = Self { cluster, router, ring: Ring::start(&ONE_NODE)?, keys: Vec::new() };
@@ -138,4 +140,41 @@ fn half_moved_slot_is_copied_without_a_replication_stream() -> Result<()> {
     fixture.cluster.move_keys(&moving, 10)?;
     (0..30).try_for_each(|number| fixture.set(&format!("{{a}}{number}"), "new"))?;
     fixture.cut_over(copy)
+}
+
+/// The new owner does not know that the slot was moving, so no client reaches the keys that have moved until the move is repaired.
+#[test]
+#[ignore = "needs redis-server: make unit-system"]
+fn failover_during_a_move_blocks_the_cutover_until_it_is_repaired() -> Result<()> {
+    let mut fixture = Fixture::start(&[])?;
+    fixture.cluster.add_replica(SPARE, OWNER)?;
+    let moving = fixture.start_move("{a}", NEW_PRIMARY)?;
+    fixture.cluster.move_keys(&moving, 10)?;
+    let mut copy = fixture.start_copy(&[])?;
+    copy.wait_for("all keys are equal")?;
+    fixture.cluster.fail_over(SPARE, OWNER)?;
+    fixture.router.query("SET annulus:switch 1")?;
+    // In Redis 7, the importer also keeps listing the former owner.
+    copy.wait_for("to which no server redirects|disagree about the owners")?;
+    execute(&fixture.cluster.servers[NEW_PRIMARY], &format!("CLUSTER SETSLOT {} STABLE", moving.slot))?;
+    fixture.cluster.wait_for_agreement()?;
+    copy.wait_for("to which no server redirects")?;
+    fixture.cluster.finish_move(fixture.start_move("{a}", NEW_PRIMARY)?)?;
+    copy.succeed()?;
+    ensure!(command("DBSIZE").query::<usize>(&mut connect(&fixture.ring)?)? == fixture.keys.len());
+    fixture.compare()
+}
+
+#[test]
+#[ignore = "needs redis-server: make unit-system"]
+fn disputed_slot_blocks_the_cutover_with_a_remedy() -> Result<()> {
+    let mut fixture = Fixture::start(&[])?;
+    // The owner gives its slot 0 to another primary, which does not claim it.
+    let assignment = format!("CLUSTER SETSLOT 0 NODE {}", fixture.cluster.id(OWNER)?);
+    execute(&fixture.cluster.servers[OTHER_PRIMARY], &assignment)?;
+    let mut copy = fixture.start_copy(&["--once"])?;
+    copy.wait_for("disagree about the owners")?;
+    fixture.cluster.servers.iter().try_for_each(|server| execute(server, &assignment))?;
+    copy.succeed()?;
+    fixture.compare()
 }
