@@ -51,6 +51,18 @@ pub(crate) struct Scope {
     pub(crate) protocol: Protocol,
     /// The client's address, if known.
     pub(crate) client: Option<IpAddr>,
+    /// Who receives the replies.
+    pub(crate) recipient: Recipient,
+}
+
+/// Who receives the reply to a command.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Recipient {
+    /// The client, also for a command in a transaction. Its reply may be encoded while it is built.
+    #[default]
+    Client,
+    /// The script that has called the command. It needs the elements of the reply.
+    Script,
 }
 
 /// The result of reading a key: its object, and the time of the read.

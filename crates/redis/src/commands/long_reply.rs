@@ -1,8 +1,9 @@
 //! Builds a reply of very many elements in parts. Until it is encoded, a small element takes ten times its size in memory.
 
-use crate::keyspace::Store;
+use crate::keyspace::{Recipient, Store};
 use crate::protocol::error::CommandError;
 use crate::protocol::reply::{Protocol, Reply};
+use crate::store::CommandStore;
 use bytes::Bytes;
 use std::ops::Range;
 
@@ -12,20 +13,22 @@ pub(super) const PART_ELEMENTS: u64 = 1 << 14;
 const HEADER_BYTES_MAX: usize = 24;
 
 /// An array, a set or a map, which arrives in parts of the same type.
-pub(super) struct LongReply {
+pub(super) struct LongReply<'a> {
+    store: &'a dyn CommandStore,
     protocol: Protocol,
     bytes_max: usize,
-    /// False in a program, which may pass the reply to a script.
+    /// False if a script receives the reply.
     pub(super) may_divide: bool,
     /// The room for the header and the elements of all parts so far, or empty.
     encoded: Vec<u8>,
     length: u64,
 }
 
-impl LongReply {
-    pub(super) fn new(store: &Store<'_>) -> Self {
+impl<'a> LongReply<'a> {
+    pub(super) fn new(store: &Store<'a>) -> Self {
         let (protocol, bytes_max) = (store.scope.protocol, store.limits().connection_reply_bytes_max);
-        Self { protocol, bytes_max, may_divide: !store.is_program(), encoded: Vec::new(), length: 0 }
+        let may_divide = store.scope.recipient == Recipient::Client;
+        Self { store: store.inner, protocol, bytes_max, may_divide, encoded: Vec::new(), length: 0 }
     }
 
     /// Removes and returns the indexes of the next part, unless that is the last. With `backwards`, they are the highest.
@@ -49,6 +52,8 @@ impl LongReply {
             return Err(too_large);
         }
         let encoded = part.encoded(self.protocol);
+        // The reply has its own limit, so the part's pages need not count towards the data that a transaction may read.
+        self.store.release_pages();
         let header = encoded.split_inclusive(|byte| *byte == b'\n').next().unwrap_or_default();
         self.length += header
             .iter()

@@ -13,7 +13,7 @@ use crate::clients::memory::Memory;
 use crate::commands::multi_key;
 use crate::config::Limits;
 use crate::database::Database;
-use crate::keyspace::{ReadResult, Scope, Store};
+use crate::keyspace::{ReadResult, Recipient, Scope, Store};
 use crate::protocol::error::{CommandError, TIME_LIMIT_ERROR};
 use crate::protocol::reply::{Protocol, Reply};
 use crate::scripting::lua;
@@ -158,6 +158,7 @@ impl Runner {
             let mut scope = Scope { database, protocol, ..Scope::default() };
             let reply = match lookup_command(arguments) {
                 Ok(spec @ Spec { id: Id::Eval | Id::EvalRo, .. }) => {
+                    scope.recipient = Recipient::Script;
                     let eval = || lua::eval(&store, scope, spec, arguments, user.clone(), interrupt_at);
                     self.run_script(&store, arguments, interrupt_at.is_some(), eval)?
                 }

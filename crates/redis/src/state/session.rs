@@ -89,7 +89,7 @@ impl Session {
     /// Returns the settings that apply to the connection's commands.
     pub(crate) fn scope(&self) -> Scope {
         let Self { consistency, database, protocol, .. } = *self;
-        Scope { consistency, database, protocol, client: self.address }
+        Scope { consistency, database, protocol, client: self.address, ..Scope::default() }
     }
 
     /// Returns a summary of the session for `CLIENT LIST`.
