@@ -58,6 +58,7 @@ mod leaving;
 mod limits;
 mod linearizable;
 mod listing;
+mod many_elements;
 mod newer_ring;
 mod outage;
 mod panics;

@@ -2,13 +2,14 @@
 
 use super::json::update::Arithmetic;
 use super::legacy::check_level;
-use super::sets::SetOperation::{Difference, Intersection, Union};
+use super::set_operands::SetOperation::{Difference, Intersection, Union};
 use super::sorted_sets::{self, RangeBy};
 use super::ttl::{self, Origin, Unit};
 use super::{
     annulus, bitfield, bitop, bits, bloom, digest, dump, field_expiry, geo, hashes, hyperloglog, increx, json,
-    keys, lcs, lists, multi_key, numbers, object, pubsub, scan, set, sets, slot_keys, sort, sorted_set_algebra,
-    stream_appends, stream_claims, stream_groups, stream_info, stream_removal, streams, strings,
+    keys, lcs, lists, multi_key, numbers, object, pubsub, scan, set, set_algebra, sets, slot_keys, sort,
+    sorted_set_algebra, stream_appends, stream_claims, stream_groups, stream_info, stream_removal, streams,
+    strings,
 };
 use crate::catalogue::categories::returns_data;
 use crate::catalogue::table::{Access, Id, Spec, for_commands};

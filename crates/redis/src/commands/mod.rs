@@ -36,6 +36,8 @@ pub(crate) mod object;
 pub(crate) mod pubsub;
 pub(crate) mod scan;
 pub(crate) mod set;
+mod set_algebra;
+mod set_operands;
 pub(crate) mod sets;
 pub(crate) mod slot_keys;
 pub(crate) mod sort;

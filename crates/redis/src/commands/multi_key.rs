@@ -6,7 +6,9 @@
 //! *visible* value is the one that clients see: `None` if the key is missing, deleted or expired.
 
 use super::arguments::parse_database;
-use super::sets::{self, SetOperation, combine};
+use super::set_algebra::combine;
+use super::set_operands::SetOperation;
+use super::sets;
 use crate::keyspace::{ReadResult, Scope, Store};
 use crate::protocol::error::CommandError;
 use crate::protocol::reply::Reply;

@@ -3,7 +3,6 @@
 //! A set is a `Collection` that stores its members in a B-tree, whose nodes (*pages*) are read on demand. The key of a tree entry
 //! is a hash of the member followed by the member itself. `name_of` extracts the member from such a key.
 
-use super::arguments::parse_positive;
 use super::long_reply::{LongReply, PART_ELEMENTS};
 use crate::collections::{Entry, name_of};
 use crate::glob;
@@ -18,7 +17,6 @@ use dynamo::object::Kind;
 use rand::rngs::StdRng;
 use rand::seq::index::sample;
 use rand::{Rng, SeedableRng};
-use std::collections::BTreeSet;
 
 /// Maximum number of members that one command may sample with replacement.
 const SAMPLE_COUNT_MAX: i64 = 1 << 20;
@@ -26,10 +24,6 @@ const SAMPLE_COUNT_MAX: i64 = 1 << 20;
 const SCAN_COUNT_DEFAULT: u64 = 10;
 /// Index of a set's only tree. Other types of `Collection` may have several trees.
 const MEMBERS_TREE: usize = 0;
-/// Number of keys that `combine` reads at a time.
-const BATCH_KEYS: usize = 16;
-/// Number of members that `filter_by_membership` looks up at a time.
-const BATCH_MEMBERS: usize = 4096;
 
 /// `SADD key member [member …]`
 pub(crate) async fn sadd(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
@@ -202,105 +196,4 @@ impl<'a> CollectionScan<'a> {
     pub(crate) fn reply(&self, next: u64, items: Vec<Reply>) -> Reply {
         Reply::Array(vec![Reply::Text(next.to_string()), Reply::Array(items)])
     }
-}
-
-/// A set operation.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum SetOperation {
-    /// SINTER, ZINTER.
-    Intersection,
-    /// SUNION, ZUNION.
-    Union,
-    /// SDIFF, ZDIFF: the first set minus the others.
-    Difference,
-}
-
-/// `SINTER key [key …]` and the like. Each key is read separately, not from a common snapshot.
-pub(crate) async fn reply_combined(
-    store: &Store<'_>,
-    keys: &[Bytes],
-    operation: SetOperation,
-) -> Result<Reply, CommandError> {
-    let members = combine(store, keys, operation).await?;
-    Ok(Reply::Set(members.into_iter().map(Reply::Bulk).collect()))
-}
-
-/// `SINTERCARD numkeys key [key …] [LIMIT limit]`
-pub(crate) async fn sintercard(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
-    let count =
-        parse_positive(&arguments[1]).ok_or(CommandError::Fixed("ERR numkeys should be greater than 0"))?;
-    let keys = arguments
-        .get(2..count.saturating_add(2))
-        .ok_or(CommandError::Fixed("ERR Number of keys can't be greater than number of args"))?;
-    let limit = parse_limit(&arguments[count + 2..])?;
-    Ok(Reply::count(combine(store, keys, SetOperation::Intersection).await?.len().min(limit)))
-}
-
-/// Parses `[LIMIT limit]`, where 0 means unlimited.
-pub(crate) fn parse_limit(options: &[Bytes]) -> Result<usize, CommandError> {
-    let limit = match options {
-        [] => 0,
-        [option, limit] if option.eq_ignore_ascii_case(b"limit") => {
-            let limit = integer(limit).and_then(|limit| usize::try_from(limit).ok());
-            limit.ok_or(CommandError::Fixed("ERR LIMIT can't be negative"))?
-        }
-        _ => return Err(CommandError::Syntax),
-    };
-    Ok(if limit == 0 { usize::MAX } else { limit })
-}
-
-/// Returns the intersection, union or difference of several sets.
-pub(crate) async fn combine(
-    store: &Store<'_>,
-    keys: &[Bytes],
-    operation: SetOperation,
-) -> Result<BTreeSet<Bytes>, CommandError> {
-    let bytes_max = store.limits().connection_reply_bytes_max;
-    let (mut combined, mut bytes, mut is_first) = (BTreeSet::new(), 0, true);
-    for keys in keys.chunks(BATCH_KEYS) {
-        let mut sets = Vec::with_capacity(keys.len());
-        for (key, found) in keys.iter().zip(store.read_all(keys.to_vec()).await) {
-            sets.push(Collection::from_read(store, key, Kind::Set, &found?)?);
-        }
-        // Start with the smallest set, to minimize the lookups in the others.
-        if operation == SetOperation::Intersection {
-            sets.sort_by_key(Collection::len);
-        }
-        for mut set in sets {
-            if std::mem::take(&mut is_first) || operation == SetOperation::Union {
-                // Returns `Ok(true)` to continue the walk.
-                let collect_member = |_, entry: Entry| {
-                    // Copy the member, because a slice would keep its whole page in memory.
-                    let member = Bytes::copy_from_slice(&name_of(&entry.key));
-                    let member_bytes = member.len();
-                    bytes += if combined.insert(member) { member_bytes } else { 0 };
-                    CommandError::check_elements(bytes, combined.len() * size_of::<Bytes>(), bytes_max)
-                        .map(|()| true)
-                };
-                let (all_indexes, backwards) = (0..u64::MAX, false);
-                set.walk(MEMBERS_TREE, all_indexes, backwards, collect_member).await?;
-            } else {
-                filter_by_membership(&mut combined, &mut set, operation == SetOperation::Intersection).await?;
-            }
-        }
-    }
-    Ok(combined)
-}
-
-/// If `is_intersection` is true, intersects `combined` with `set`. Otherwise, subtracts `set` from `combined`.
-async fn filter_by_membership(
-    combined: &mut BTreeSet<Bytes>,
-    set: &mut Collection<'_>,
-    is_intersection: bool,
-) -> Result<(), CommandError> {
-    let candidates: Vec<Bytes> = combined.iter().cloned().collect();
-    for batch in candidates.chunks(BATCH_MEMBERS) {
-        for (member, exists) in batch.iter().zip(are_members(set, batch).await?) {
-            if exists != is_intersection {
-                combined.remove(member);
-            }
-        }
-        set.evict_clean_pages();
-    }
-    Ok(())
 }

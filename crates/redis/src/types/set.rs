@@ -10,7 +10,7 @@ use bytes::Bytes;
 use dynamo::object::Kind;
 
 /// The index of a set's only tree among the trees of its collection.
-const MEMBER_TREE: usize = 0;
+pub(crate) const MEMBER_TREE: usize = 0;
 
 /// Opens the set at a key, or an empty one if the key does not exist.
 pub(crate) async fn open<'a>(store: &'a Store<'a>, key: &'a Bytes) -> Result<Collection<'a>, CommandError> {
@@ -49,6 +49,15 @@ pub(crate) async fn remove(store: &Store<'_>, key: &Bytes, members: &[Bytes]) ->
 pub(crate) async fn are_members(set: &mut Collection<'_>, members: &[Bytes]) -> Result<Vec<bool>, CommandError> {
     set.map_keys(MEMBER_TREE, &hash_prefixed_keys(members), |tree, key| tree.rank(key).map(|(_, exists)| exists))
         .await
+}
+
+/// Like [`are_members`], but for any number of members: see [`Collection::search_keys`].
+pub(crate) async fn search_members(
+    set: &mut Collection<'_>,
+    members: &[Bytes],
+) -> Result<Vec<bool>, CommandError> {
+    let keys = hash_prefixed_keys(members);
+    set.search_keys(MEMBER_TREE, &keys, |tree, key| tree.rank(key).map(|(_, exists)| exists)).await
 }
 
 /// Returns all members of a set. `found` is the result of reading its key.

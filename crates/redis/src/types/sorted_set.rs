@@ -167,6 +167,11 @@ impl<'a> SortedSet<'a> {
         Ok(self.trees.entries(BY_SCORE, ranks).await?.iter().map(decode_member).collect())
     }
 
+    /// Like [`slice`](Self::slice), but returns only as many of the first members as fit into memory, and at least one.
+    pub(crate) async fn first_members(&mut self, ranks: Range<u64>) -> Result<Members, CommandError> {
+        Ok(self.trees.first_entries(BY_SCORE, ranks).await?.iter().map(decode_member).collect())
+    }
+
     /// Calls `visit` for each member whose score is in one of these half-open ranges of geohashes, until `visit` returns `false`.
     pub(crate) async fn visit_score_ranges(
         &mut self,

@@ -10,12 +10,17 @@ const REPLY_BYTES_MAX: usize = 2 << 20;
 /// Several parts, whose elements would take more than the limit in memory.
 const ELEMENTS: usize = 40_000;
 
-async fn query<T: redis::FromRedisValue>(client: &mut MultiplexedConnection, line: &str) -> RedisResult<T> {
+pub async fn query<T: redis::FromRedisValue>(client: &mut MultiplexedConnection, line: &str) -> RedisResult<T> {
     redis::Cmd::new().arg(Vec::from_iter(line.split(' '))).query_async(client).await
 }
 
 /// Executes a command with these arguments for each number, in which `#` stands for it.
-async fn fill(client: &mut MultiplexedConnection, start: &str, arguments: &str, numbers: std::ops::Range<usize>) {
+pub async fn fill(
+    client: &mut MultiplexedConnection,
+    start: &str,
+    arguments: &str,
+    numbers: std::ops::Range<usize>,
+) {
     for numbers in Vec::from_iter(numbers).chunks(500_000 / (arguments.len() + 200)) {
         let all = Vec::from_iter(numbers.iter().map(|number| arguments.replace('#', &number.to_string())));
         query::<()>(client, &format!("{start} {}", all.join(" "))).await.unwrap();

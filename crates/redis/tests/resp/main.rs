@@ -31,6 +31,7 @@ mod raw;
 mod scripts;
 mod server;
 mod session;
+mod set_algebra;
 mod stock_client;
 mod tenants;
 mod transcript;

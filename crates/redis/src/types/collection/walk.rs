@@ -1,9 +1,10 @@
-//! Reads ranges of a collection's entries, in batches whose size in bytes is bounded.
+//! Reads many entries of a collection, in batches whose size in bytes is bounded.
 
 use super::Collection;
 use super::fetch::STEP_BYTES;
-use crate::collections::{Entry, Tree};
+use crate::collections::{Entry, MissingPages, Tree};
 use crate::protocol::error::CommandError;
+use bytes::Bytes;
 use std::ops::Range;
 
 /// Number of entries in the first batch.
@@ -57,6 +58,37 @@ impl Collection<'_> {
         self.visit_ranges(tree, vec![range], backwards, Purpose::Search, visit).await?;
         self.release_pages();
         Ok(())
+    }
+
+    /// Like [`map_keys`](Self::map_keys), but can read more data than a transaction may hold. `look_up` must not change the tree.
+    ///
+    /// It visits the keys in ascending order, so that it can release the pages behind it. It requests as many pages together as fit
+    /// into memory, because a program runs again for each request to another hash slot.
+    pub(crate) async fn search_keys<T: Clone + Default>(
+        &mut self,
+        tree: usize,
+        keys: &[Bytes],
+        look_up: impl Fn(&mut Tree, &Bytes) -> Result<T, MissingPages> + Send + Sync,
+    ) -> Result<Vec<T>, CommandError> {
+        let mut sorted: Vec<(&Bytes, usize)> = keys.iter().zip(0..).collect();
+        sorted.sort_unstable();
+        let mut results = vec![T::default(); keys.len()];
+        let mut remaining = &sorted[..];
+        let mut batch_size = keys.len();
+        while !remaining.is_empty() {
+            let (batch, rest) = remaining.split_at(batch_size.min(remaining.len()));
+            let load = |tree: &mut Tree, (key, _): &(&Bytes, usize)| tree.load_key(key);
+            if batch.len() > 1 && !self.try_prefetch(tree, batch, load, STEP_BYTES).await? {
+                batch_size = batch.len().div_ceil(16);
+            } else {
+                for &(key, position) in batch {
+                    results[position] = self.with_tree(tree, |tree| look_up(tree, key)).await?;
+                }
+                remaining = rest;
+            }
+            self.release_pages();
+        }
+        Ok(results)
     }
 
     async fn visit_ranges(

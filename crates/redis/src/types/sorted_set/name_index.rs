@@ -5,7 +5,7 @@
 //! exactly the members with the lowest ranks, and the others are searched.
 
 use super::{ALL_RANKS, BY_SCORE, SortedSet};
-use crate::collections::{Entry, Tree, cursor_of, hash_prefixed, name_of};
+use crate::collections::{Entry, MissingPages, Tree, cursor_of, hash_prefixed, name_of};
 use crate::protocol::error::CommandError;
 use crate::store::SLOT_WRITTEN_BYTES_MAX;
 use crate::types::collection::{STEP_BYTES, hash_prefixed_keys};
@@ -37,6 +37,12 @@ pub(super) struct Search {
     bytes: usize,
 }
 
+impl Search {
+    fn scores_of(&self, members: &[Bytes]) -> Vec<Option<f64>> {
+        members.iter().map(|member| self.scores.get(member).copied().flatten()).collect()
+    }
+}
+
 impl SortedSet<'_> {
     /// Returns the scores of several members.
     pub(crate) async fn scores(&mut self, members: &[Bytes]) -> Result<Vec<Option<f64>>, CommandError> {
@@ -44,21 +50,47 @@ impl SortedSet<'_> {
             return self.indexed_scores(members).await;
         }
         if !members.iter().all(|member| self.search.scores.contains_key(member)) {
-            let scores = members.iter().cloned().zip(self.indexed_scores(members).await?).collect();
-            let mut search = Search { scores, bytes: 0 };
-            let visit = |_, entry: Entry| {
-                let (member, score) = decode_member(&entry);
-                search.bytes += member.len();
-                if let Some(found) = search.scores.get_mut(&member) {
-                    *found = Some(score);
-                }
-                Ok(true)
-            };
-            let backwards = false;
-            self.trees.search(BY_SCORE, self.indexed_count()..self.len(), backwards, visit).await?;
-            self.search = search;
+            let indexed = self.indexed_scores(members).await?;
+            self.search_unindexed(members, indexed).await?;
         }
-        Ok(members.iter().map(|member| self.search.scores.get(member).copied().flatten()).collect())
+        Ok(self.search.scores_of(members))
+    }
+
+    /// Like [`scores`](Self::scores), but for any number of members, which the command does not change.
+    pub(crate) async fn search_scores(&mut self, members: &[Bytes]) -> Result<Vec<Option<f64>>, CommandError> {
+        if members.is_empty() {
+            return Ok(Vec::new());
+        }
+        let indexed = match self.indexed_count() {
+            0 => vec![None; members.len()],
+            _ => self.trees.search_keys(BY_NAME, &hash_prefixed_keys(members), find_score).await?,
+        };
+        if self.has_full_index() {
+            return Ok(indexed);
+        }
+        self.search_unindexed(members, indexed).await?;
+        Ok(self.search.scores_of(members))
+    }
+
+    /// Searches for members outside the index, and stores the result in `search`. `indexed` has their scores in the index.
+    async fn search_unindexed(
+        &mut self,
+        members: &[Bytes],
+        indexed: Vec<Option<f64>>,
+    ) -> Result<(), CommandError> {
+        let mut search = Search { scores: members.iter().cloned().zip(indexed).collect(), bytes: 0 };
+        let visit = |_, entry: Entry| {
+            let (member, score) = decode_member(&entry);
+            search.bytes += member.len();
+            if let Some(found) = search.scores.get_mut(&member) {
+                *found = Some(score);
+            }
+            Ok(true)
+        };
+        let backwards = false;
+        self.trees.search(BY_SCORE, self.indexed_count()..self.len(), backwards, visit).await?;
+        self.search = search;
+        Ok(())
     }
 
     /// Returns about `count` members starting at `cursor`, and the next cursor, which is 0 at the end. A set without an index is
@@ -179,9 +211,13 @@ impl SortedSet<'_> {
         if self.indexed_count() == 0 {
             return Ok(vec![None; members.len()]);
         }
-        let keys = hash_prefixed_keys(members);
-        self.trees.map_keys(BY_NAME, &keys, |names, name| Ok(names.find(name)?.map(score_of))).await
+        self.trees.map_keys(BY_NAME, &hash_prefixed_keys(members), find_score).await
     }
+}
+
+/// Looks up a hash-prefixed name in the index.
+fn find_score(names: &mut Tree, key: &Bytes) -> Result<Option<f64>, MissingPages> {
+    Ok(names.find(key)?.map(score_of))
 }
 
 /// Returns the score in an entry of the index.
