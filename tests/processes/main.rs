@@ -23,6 +23,7 @@ mod memory;
 mod messages; // Pub/sub and cache invalidation messages.
 mod pipelines;
 mod point_in_time; // The continuous archive.
+mod rdb_files; // Imports of the files that Redis writes.
 mod reference; // The pages in `docs/reference`, and links in the documentation.
 #[path = "../released/mod.rs"]
 mod released; // Compatibility with earlier releases.

@@ -5,7 +5,7 @@
 
 use crate::choice::Purpose;
 use crate::encryption::Identity;
-use crate::file::{Download, read_verified};
+use crate::file::{Download, download_whole, read_verified};
 use crate::rdb_restore::check_decryption_key;
 use crate::source::{RdbFiles, RestoreOptions, Source, find};
 use crate::{Error, Location, Manifest};
@@ -44,7 +44,7 @@ pub async fn export(
     output.write_all(&header).map_err(unwritable)?;
     for file in &manifest.files {
         let location = directory.child(&file.name);
-        let download = Download::start(location.download_parts(file.bytes));
+        let download = Download::start(download_whole(&location, file.bytes));
         let (error_handle, (sender, mut chunks)) = (download.error_handle(), mpsc::channel(1));
         let (file, identity, header) = (file.clone(), identity.cloned(), header.clone());
         let reading = tokio::task::spawn_blocking(move || {

@@ -11,7 +11,7 @@ use bytes::{Buf, Bytes};
 use flate2::Compression;
 use flate2::bufread::GzDecoder;
 use flate2::write::GzEncoder;
-use futures::{Stream, StreamExt};
+use futures::{Stream, StreamExt, TryFutureExt};
 use parking_lot::Mutex;
 use ring::digest::{Context, SHA256};
 use serde::{Deserialize, Serialize};
@@ -197,6 +197,24 @@ impl DownloadError {
             Some(error) => error,
         }
     }
+}
+
+/// Downloads a file whose expected size is `bytes`. Fails before the first part if the file is longer, because the rest would be ignored.
+pub(crate) fn download_whole(
+    location: &Location,
+    bytes: u64,
+) -> impl Stream<Item = Result<Bytes, Error>> + Send + use<> {
+    let location = location.clone();
+    let parts = async move {
+        match location.size().await? {
+            Some(found) if found > bytes => Err(Error::Corrupt {
+                file: location.path().to_owned(),
+                why: format!("it has {found} bytes instead of {bytes}; remove the data that was appended to it"),
+            }),
+            _ => Ok(location.download_parts(bytes)),
+        }
+    };
+    parts.try_flatten_stream()
 }
 
 /// A file that is being downloaded, as a blocking reader.

@@ -5,7 +5,7 @@
 
 use crate::encryption::Identity;
 use crate::existing_keys::{Comparison, ExistingKeys};
-use crate::file::{DataFile, Download, read_verified};
+use crate::file::{DataFile, Download, download_whole, read_verified};
 use crate::progress::Progress;
 use crate::retry::{cluster_error, with_retries};
 use crate::selection::{Effect, Plan, REQUESTS_MAX, Selection, WriteMode, current_object, effect};
@@ -14,7 +14,7 @@ use crate::undo::{Undo, WriteModes};
 use crate::{Error, Location};
 use annulus_redis::database::Database;
 use annulus_redis::dataset::{self, Key, PutError};
-use annulus_redis::rdb::{File, Item, Value};
+use annulus_redis::rdb::{self, File, Item, Value};
 use annulus_redis::store::KeyValue;
 use bytes::Bytes;
 use dynamo::token::SLOTS;
@@ -155,10 +155,7 @@ impl Loader {
         file_bytes: u64,
         manifest_entry: Option<DataFile>,
     ) -> (ItemReceiver, impl Future<Output = Result<Vec<Bytes>, Error>>) {
-        // Count each part, so that the restore does not seem stalled while no key of a large file is wanted.
-        let progress = self.progress.clone();
-        let count = move |part: &Bytes| progress.update(|report| report.bytes += part.len() as u64);
-        let download = Download::start(location.download_parts(file_bytes).inspect_ok(count));
+        let download = self.download(location, file_bytes);
         let error_handle = download.error_handle();
         let (sender, items) = ItemSender::new();
         let (selection, now_ms, identity) = (self.selection.clone(), self.now_ms, self.identity.clone());
@@ -173,6 +170,28 @@ impl Loader {
             reading.await.map_err(cluster_error)?.map_err(|why| error_handle.or_corrupt(location, why))
         };
         (items, libraries)
+    }
+
+    /// Verifies a Redis RDB file, and reports its warning. Writes nothing.
+    pub(crate) async fn verify_dump(&self, location: &Location, file_bytes: u64) -> Result<(), Error> {
+        self.progress.update(|report| report.message = String::from("verifying the file"));
+        let download = self.download(location, file_bytes);
+        let error_handle = download.error_handle();
+        let verified = tokio::task::spawn_blocking(move || rdb::verify(download)).await.map_err(cluster_error)?;
+        let warning = verified.map_err(|error| match error_handle.or_corrupt(location, error.to_string()) {
+            Error::Corrupt { file, why } => Error::Invalid(format!("nothing was restored from {file}: {why}")),
+            error => error,
+        })?;
+        self.progress.update(|report| (report.bytes, report.message) = (0, String::new()));
+        warning.into_iter().for_each(|warning| self.progress.note(warning.to_owned()));
+        Ok(())
+    }
+
+    fn download(&self, location: &Location, file_bytes: u64) -> Download {
+        // Count each part, so that the restore does not seem stalled while no key of a large file is wanted.
+        let progress = self.progress.clone();
+        let count = move |part: &Bytes| progress.update(|report| report.bytes += part.len() as u64);
+        Download::start(download_whole(location, file_bytes).inspect_ok(count))
     }
 
     fn has_expired(&self, item: &Item) -> bool {
@@ -256,20 +275,18 @@ impl ItemSender {
 
 /// Sends the wanted items of a file to `sender`, and returns the source code of its function libraries.
 fn read_items(
-    mut input: impl Read,
+    input: impl Read,
     now_ms: u64,
     wanted: &dyn Fn(&Item) -> bool,
     sender: &ItemSender,
 ) -> Result<Vec<Bytes>, String> {
-    let mut file = File::open(&mut input).map_err(|error| error.to_string())?.as_of(now_ms);
+    let mut file = File::open(input).map_err(|error| error.to_string())?.as_of(now_ms);
     while let Some(item) = file.next_item().map_err(|error| error.to_string())? {
         if wanted(&item) && sender.send(item).is_none() {
             return Err(String::from("it was not read completely"));
         }
     }
-    let libraries = file.libraries().to_vec();
-    // Read to the end, because the checksum also covers the bytes after the keys.
-    std::io::copy(&mut input, &mut std::io::sink()).map(|_| libraries).map_err(|error| error.to_string())
+    Ok(file.libraries().to_vec())
 }
 
 /// Writes a key, with retries.

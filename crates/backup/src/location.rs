@@ -211,7 +211,7 @@ impl Location {
     pub(crate) fn download_parts(
         &self,
         size: u64,
-    ) -> impl futures::Stream<Item = Result<Bytes, Error>> + Send + 'static {
+    ) -> impl futures::Stream<Item = Result<Bytes, Error>> + Send + use<> {
         let (store, path) = (self.store.clone(), self.path.clone());
         let starts = (0..size).step_by(PART_BYTES);
         let part = move |start: u64| {

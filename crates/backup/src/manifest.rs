@@ -3,7 +3,7 @@
 
 use crate::archive::parse_time_ms;
 use crate::encryption::Identity;
-use crate::file::{DataFile, Download, read_verified};
+use crate::file::{DataFile, Download, download_whole, read_verified};
 use crate::lineage::Lineage;
 use crate::location::{MANIFEST, UNFINISHED};
 use crate::reader::SPAN_SLOTS_MAX;
@@ -266,7 +266,7 @@ pub async fn verify(
     let mut corrupt = Vec::new();
     for file in &manifest.files {
         let location = directory.child(&file.name);
-        let mut download = Download::start(location.download_parts(file.bytes));
+        let mut download = Download::start(download_whole(&location, file.bytes));
         let error_handle = download.error_handle();
         let (expected, identity) = (file.clone(), identity.cloned());
         let read = tokio::task::spawn_blocking(move || {

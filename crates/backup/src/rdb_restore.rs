@@ -24,14 +24,23 @@ use std::sync::Arc;
 pub(crate) struct PreparedRestore {
     source: RdbFiles,
     marker: RestoreMarker,
-    /// Whether the cluster may contain keys that the source lacks.
-    has_extra_keys: bool,
+    extra_keys: ExtraKeys,
+}
+
+/// What a restore does with the keys that the cluster has and the source lacks.
+enum ExtraKeys {
+    /// There are none, or the restore is selective.
+    Keep,
+    /// Delete them while the cluster is synchronized with the backup.
+    Synchronize,
+    /// Delete all keys first. They are from the incomplete restore with this marker.
+    Clear(Box<RestoreMarker>),
 }
 
 /// Writes the keys of a backup or RDB file that are unexpired at `now_ms`. Returns the marker, unless the restore is selective.
 pub(crate) async fn load(
     (cluster, store): (&Arc<dyn Cluster>, &Arc<dyn KeyValue>),
-    PreparedRestore { source, mut marker, has_extra_keys }: PreparedRestore,
+    PreparedRestore { source, mut marker, extra_keys }: PreparedRestore,
     now_ms: u64,
     options: &RestoreOptions,
     progress: &Progress,
@@ -46,7 +55,14 @@ pub(crate) async fn load(
         identity: options.identity.clone(),
         progress: progress.clone(),
     };
-    // A restore that replaces nothing needs no plan, so it reads its source only once.
+    // Unlike a backup, such a file has no manifest that shows it to be a complete RDB file.
+    if let RdbFiles::Dump(location, bytes) = &source {
+        loader.verify_dump(location, *bytes).await?;
+    }
+    if let ExtraKeys::Clear(incomplete) = &extra_keys {
+        clear_cluster(&**store, incomplete, progress).await?;
+    }
+    // A restore that replaces nothing needs no plan.
     let mut modes = WriteModes::of(options);
     if options.dry_run || loader.selection.may_be_ambiguous() || !is_full && !options.only_missing {
         let (RdbFiles::Backup(location, _) | RdbFiles::Dump(location, _)) = &source;
@@ -64,7 +80,7 @@ pub(crate) async fn load(
         }
     }
     match &source {
-        RdbFiles::Backup(directory, manifest) if has_extra_keys => {
+        RdbFiles::Backup(directory, manifest) if matches!(extra_keys, ExtraKeys::Synchronize) => {
             let existing = ExistingKeys::open(cluster.clone(), options.wait_max, progress).await?;
             synchronize(&loader, (directory, manifest), &mut marker, existing).await?;
         }
@@ -90,7 +106,7 @@ pub(crate) async fn load(
     Ok(Some(marker))
 }
 
-/// Checks that the source may be restored, and prepares the cluster. `previous` is the marker of the previous restore.
+/// Checks that the source may be restored, and decides how. Writes nothing. `previous` is the marker of the previous restore.
 /// `resumable` is the same marker if this run may resume that restore.
 pub(crate) async fn prepare(
     store: &dyn KeyValue,
@@ -98,7 +114,6 @@ pub(crate) async fn prepare(
     (source, lineage): (RdbFiles, Lineage),
     (previous, resumable): (Option<&RestoreMarker>, Option<&RestoreMarker>),
     options: &RestoreOptions,
-    progress: &Progress,
 ) -> Result<PreparedRestore, Error> {
     if let RdbFiles::Backup(_, manifest) = &source {
         check_decryption_key(manifest, options.identity.as_ref())?;
@@ -111,7 +126,7 @@ pub(crate) async fn prepare(
             && !resumable.is_synchronizing
     };
     if let Some(resumable) = resumable.filter(is_same_restore).filter(|_| !options.follow) {
-        return Ok(PreparedRestore { source, marker: resumable.clone(), has_extra_keys: false });
+        return Ok(PreparedRestore { source, marker: resumable.clone(), extra_keys: ExtraKeys::Keep });
     }
     let (name, version, run) = (source.name().to_owned(), source.version(), options.run.clone());
     let new = RestoreMarker::new(url.to_owned(), run, store.now_ms());
@@ -125,19 +140,18 @@ pub(crate) async fn prepare(
     }
     let may_have_keys = standby.is_some() || resumable.is_some_and(|resumable| resumable.is_synchronizing);
     if !options.is_full() || !may_have_keys && !dataset::has_keys(store).await.map_err(cluster_error)? {
-        return Ok(PreparedRestore { source, marker, has_extra_keys: false });
+        return Ok(PreparedRestore { source, marker, extra_keys: ExtraKeys::Keep });
     }
     // The cluster has keys. They may be deleted only with `may_replace`, which guarantees that no client has written them.
     if let Some(resumable) = resumable.filter(|_| options.may_replace) {
         // The collections of a partly restored archive cannot be read, and so cannot be compared with a backup.
         let is_backup = matches!(source, RdbFiles::Backup(..)) && resumable.archive.is_none();
-        if !is_backup {
-            // Update the marker before deleting, so that a retry does not assume that the files restored so far are still there.
-            let standby = marker.standby.clone();
-            replace_marker(store, &RestoreMarker { standby, ..resumable.clone() }.while_clearing()).await?;
-            clear_cluster(store, &resumable.from, progress).await?;
-        }
-        return Ok(PreparedRestore { source, marker, has_extra_keys: is_backup });
+        let extra_keys = if is_backup {
+            ExtraKeys::Synchronize
+        } else {
+            ExtraKeys::Clear(Box::new(RestoreMarker { standby: marker.standby.clone(), ..resumable.clone() }))
+        };
+        return Ok(PreparedRestore { source, marker, extra_keys });
     }
     Err(Error::Invalid(match previous.filter(|previous| !previous.is_done) {
         Some(RestoreMarker { from, .. }) => format!(
@@ -150,11 +164,19 @@ pub(crate) async fn prepare(
 }
 
 /// Deletes all keys before a Redis RDB file is restored. The cluster cannot be synchronized with an RDB file, because that requires
-/// keys that are sorted by hash slot, as in a backup. `from` is the URL of the incomplete restore whose keys are deleted.
-async fn clear_cluster(store: &dyn KeyValue, from: &str, progress: &Progress) -> Result<(), Error> {
+/// keys that are sorted by hash slot, as in a backup. `incomplete` is the marker of the restore whose keys are deleted.
+async fn clear_cluster(
+    store: &dyn KeyValue,
+    incomplete: &RestoreMarker,
+    progress: &Progress,
+) -> Result<(), Error> {
+    // Update the marker before deleting, so that a retry does not assume that the files restored so far are still there.
+    replace_marker(store, &incomplete.clone().while_clearing()).await?;
+    let from = &incomplete.from;
     tracing::warn!(from, "removing an earlier incomplete restore");
     progress.update(|report| report.message = format!("removing the incomplete restore of {from}"));
     dataset::remove_all(store).await.map_err(Error::Cluster)?;
+    progress.update(|report| report.message.clear());
     match dataset::has_keys(store).await.map_err(cluster_error)? {
         true => Err(Error::Cluster(format!("the cluster still holds keys of {from}"))),
         false => Ok(()),

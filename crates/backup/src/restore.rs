@@ -387,7 +387,7 @@ impl Restore<'_> {
         resumable: Option<&RestoreMarker>,
     ) -> Result<Option<RestoreMarker>, Error> {
         let (options, progress) = (self.options, self.progress);
-        let prepared = prepare(&*self.store, self.url, source, (previous, resumable), options, progress).await?;
+        let prepared = prepare(&*self.store, self.url, source, (previous, resumable), options).await?;
         load((&self.cluster, &self.store), prepared, self.cluster.now_ms(), options, progress).await
     }
 

@@ -52,7 +52,7 @@ type Rule = Box<dyn Fn(Action, usize, &HeaderMap) -> Handling + Send + Sync>;
 /// The contents of the bucket, and a log of all requests.
 #[derive(Default)]
 pub(crate) struct Stored {
-    objects: BTreeMap<String, Bytes>,
+    pub(crate) objects: BTreeMap<String, Bytes>,
     /// The parts of unfinished multipart uploads, by upload ID and part number.
     uploads: BTreeMap<String, BTreeMap<u32, Bytes>>,
     /// The keys and contents of uploads that were handled as `Handling::Late`, and are not visible yet.

@@ -7,7 +7,7 @@
 
 use crate::memory::{KEYS, cluster};
 use crate::object_store::{Action, Handling, ObjectStore, Served};
-use annulus_backup::{Error, Manifest, Options, Progress, Retention, backups, create, verify};
+use annulus_backup::{Error, Manifest, Options, Progress, Retention, backups, create, export, verify};
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
@@ -145,4 +145,16 @@ async fn backup_to_a_full_store_fails_immediately_and_deletes_its_files() {
     assert!(error.is_permanent() && error.to_string().contains("not enough space"), "{error}");
     assert_eq!(server.files(), Vec::<String>::new());
     assert!(server.count(Action::Part) < 10, "a full store must not be retried");
+}
+
+#[tokio::test]
+async fn data_after_the_end_of_a_file_is_reported() {
+    let server = ObjectStore::start(|_, _, _| Handling::Served).await;
+    let manifest = take_backup(&server, "a", None, &Progress::default()).await.unwrap();
+    let name = format!("demo/a/{}", manifest.files[1].name);
+    server.store.stored.lock().objects.entry(name).and_modify(|file| *file = file.repeat(2).into());
+    let directory = server.directory(NO_EXTRA_VARIABLES).unwrap().child("a");
+    let mut errors = verify(&directory, &manifest, None).await.unwrap();
+    errors.extend(export(&directory, None, /* now_ms */ 0, Vec::new()).await.err());
+    assert_eq!(errors.iter().filter(|error| error.to_string().contains("appended")).count(), 2, "{errors:?}");
 }

@@ -18,6 +18,8 @@ pub struct ConversionStats {
     pub unsupported: u64,
     /// Number of function libraries that the commands load.
     pub libraries: usize,
+    /// The file's [warning](File::warning).
+    pub warning: Option<&'static str>,
 }
 
 /// Writes a RESTORE command for each key of an RDB file, followed by commands that load its function libraries. Calls `report_loss`
@@ -68,7 +70,7 @@ pub fn convert(
         write_request(&mut output, &words.chain([code.clone()]).collect::<Vec<_>>())?;
     }
     output.flush()?;
-    Ok(ConversionStats { libraries: file.libraries().len(), ..stats })
+    Ok(ConversionStats { libraries: file.libraries().len(), warning: file.warning(), ..stats })
 }
 
 /// Builds the RESTORE command that writes a value to Annulus. It overwrites an existing key only if `replace` is set.

@@ -27,6 +27,25 @@ const END_OF_FILE: u8 = 255;
 
 /// The first RDB version whose files end with a checksum.
 const CHECKSUM_VERSION_MIN: u32 = 5;
+/// The checksum of a file whose server has checksums disabled.
+const NO_CHECKSUM: u64 = 0;
+/// The number of hexadecimal digits with which a primary ends a diskless transfer. `redis-cli --rdb -` includes them in its output.
+const TRANSFER_MARK_BYTES: usize = 40;
+/// Dragonfly writes files in whole blocks of this size. It fills the last block with arbitrary bytes, and writes no checksum.
+const BLOCK_BYTES: u64 = 4096;
+
+const APPEND_ONLY_WARNING: &str = "the file is the base of an append-only file, so it lacks the writes in the incremental files next \
+    to it; to include them, run SAVE on Redis, and import the resulting dump.rdb";
+
+/// Reads a whole file, to check that it can be imported. Returns its [warning](File::warning).
+///
+/// # Errors
+/// Returns the [`RdbError`] with which an import would fail.
+pub fn verify(input: impl Read) -> Result<Option<&'static str>, RdbError> {
+    let mut file = File::open(input)?;
+    while file.next_item()?.is_some() {}
+    Ok(file.warning())
+}
 
 /// A key in an RDB file.
 #[derive(Clone, Debug, PartialEq)]
@@ -51,6 +70,8 @@ pub struct File<R> {
     next: Option<Result<u8, RdbError>>,
     database: u64,
     libraries: Vec<Bytes>,
+    /// Whether the server has marked the data as the start of an append-only file.
+    is_append_only: bool,
 }
 
 impl<R: Read> File<R> {
@@ -61,10 +82,21 @@ impl<R: Read> File<R> {
     pub fn open(input: R) -> Result<Self, RdbError> {
         let mut input = Reader::new(input);
         let magic = input.array::<9>()?;
+        if starts_with_command(&magic) {
+            return Err(RdbError::AppendOnly);
+        }
         let version = magic.strip_prefix(b"REDIS").or_else(|| magic.strip_prefix(b"VALKEY"));
         let version = version.and_then(|version| std::str::from_utf8(version).ok()?.parse().ok());
         let version = version.ok_or(RdbError::Corrupt("not an RDB file"))?;
-        Ok(Self { input, version, now_ms: 0, next: None, database: 0, libraries: Vec::new() })
+        Ok(Self {
+            input,
+            version,
+            now_ms: 0,
+            next: None,
+            database: 0,
+            libraries: Vec::new(),
+            is_append_only: false,
+        })
     }
 
     /// Makes the reader omit fields and members that have expired by `now_ms`, in milliseconds since 1970.
@@ -79,10 +111,16 @@ impl<R: Read> File<R> {
         &self.libraries
     }
 
+    /// Returns why the file may lack data that its user expects, although it is valid.
+    #[must_use]
+    pub fn warning(&self) -> Option<&'static str> {
+        self.is_append_only.then_some(APPEND_ONLY_WARNING)
+    }
+
     /// Returns the next key, or `None` once the end of the file has been reached and verified.
     ///
     /// # Errors
-    /// Returns an [`RdbError`] if the file cannot be read. Reading cannot continue after an error.
+    /// Returns an [`RdbError`] if the file cannot be read, or if more data follows its end. Reading cannot continue after an error.
     pub fn next_item(&mut self) -> Result<Option<Item>, RdbError> {
         let mut expires_at_ms = None;
         loop {
@@ -92,7 +130,7 @@ impl<R: Read> File<R> {
                 EXPIRE_TIME_MS => expires_at_ms = Some(input.u64_le()?),
                 EXPIRE_TIME_SECONDS => expires_at_ms = Some(u64::from(u32::from_le_bytes(input.array()?)) * 1000),
                 SELECT_DB => self.database = input.length()?,
-                END_OF_FILE => return self.verify_checksum().map(|()| None),
+                END_OF_FILE => return self.verify_end().map(|()| None),
                 107 | 121 | OPCODE_MIN.. => self.skip_record(next)?,
                 kind => return self.read_item(kind, expires_at_ms).map(Some),
             }
@@ -125,7 +163,11 @@ impl<R: Read> File<R> {
             SLOT_INFO => drop((input.length()?, input.length()?, input.length()?)),
             LIBRARY => self.libraries.push(input.string()?),
             MODULE_AUX => input.length().and_then(|_id| module_fields::skip_fields(input))?,
-            AUX_FIELD => drop((input.string()?, input.string()?)),
+            AUX_FIELD => {
+                let (name, value) = (input.string()?, input.string()?);
+                // Redis 7 has renamed the field.
+                self.is_append_only |= matches!(&name[..], b"aof-preamble" | b"aof-base") && value == "1";
+            }
             RESIZE_DB => drop((input.length()?, input.length()?)),
             _ => return Err(RdbError::UnknownOpcode(opcode)),
         }
@@ -178,16 +220,30 @@ impl<R: Read> File<R> {
         }
     }
 
-    fn verify_checksum(&mut self) -> Result<(), RdbError> {
-        if self.version < CHECKSUM_VERSION_MIN {
-            return Ok(());
+    /// Verifies the checksum, and that no data follows it.
+    fn verify_end(&mut self) -> Result<(), RdbError> {
+        let computed = self.input.checksum();
+        let written = if self.version < CHECKSUM_VERSION_MIN { NO_CHECKSUM } else { self.input.u64_le()? };
+        if written != NO_CHECKSUM && written != computed {
+            return Err(RdbError::Checksum);
         }
-        let checksum = self.input.checksum();
-        match self.input.u64_le()? {
-            // The server had checksums disabled.
-            0 => Ok(()),
-            written if written == checksum => Ok(()),
-            _ => Err(RdbError::Checksum),
+        let rest = self.input.bytes_at_most(BLOCK_BYTES)?;
+        let is_transfer_mark = rest.len() == TRANSFER_MARK_BYTES && rest.iter().all(u8::is_ascii_hexdigit);
+        let fills_last_block =
+            (rest.len() as u64) < BLOCK_BYTES && self.input.position().is_multiple_of(BLOCK_BYTES);
+        let is_padding =
+            fills_last_block && written == NO_CHECKSUM && !self.is_append_only && !rest.starts_with(b"REDIS");
+        if rest.is_empty() || is_transfer_mark || is_padding {
+            Ok(())
+        } else if starts_with_command(&rest) {
+            Err(RdbError::AppendOnly)
+        } else {
+            Err(RdbError::TrailingData)
         }
     }
+}
+
+/// Whether the bytes start like the commands of an append-only file, which may have timestamps.
+fn starts_with_command(bytes: &[u8]) -> bool {
+    bytes.starts_with(b"*") || bytes.starts_with(b"#TS:")
 }

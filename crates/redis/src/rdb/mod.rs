@@ -27,7 +27,7 @@ pub use crate::types::entry_id::EntryId;
 pub use crate::types::value::{Consumer, Entry, Field, Group, Pending, Stream, Value};
 pub(crate) use convert::restore_command;
 pub use convert::{ConversionStats, convert};
-pub use file::{File, Item};
+pub use file::{File, Item, verify};
 pub(crate) use libraries::dump_libraries;
 pub use libraries::restore_libraries;
 pub use pieces::{FileWriter, Piece, encode_key};
@@ -73,6 +73,17 @@ pub enum RdbError {
     /// The checksum does not match the data.
     #[error("the data is corrupt: checksum mismatch")]
     Checksum,
+    /// The file is an append-only file with commands, which may follow an RDB preamble.
+    #[error(
+        "it is an append-only file, whose commands cannot be imported; load it into Redis, run SAVE, and import the \
+         resulting dump.rdb"
+    )]
+    AppendOnly,
+    /// Other data follows the end of the file.
+    #[error(
+        "more data follows the end of the RDB file; if several files were concatenated, import each one separately"
+    )]
+    TrailingData,
     /// The value's type is unknown. It may come from a newer or unsupported server.
     #[error("unknown value type {0}")]
     UnknownType(u8),

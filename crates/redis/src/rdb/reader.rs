@@ -17,6 +17,8 @@ const ENC_LZF: u8 = 3;
 pub(super) struct Reader<R> {
     input: R,
     checksum: crc::Digest<'static, u64>,
+    /// The number of bytes read so far.
+    position: u64,
     /// The remaining budget for the decompressed size of compressed strings, in bytes.
     decompressed_bytes_left: u64,
 }
@@ -29,7 +31,7 @@ enum Length {
 
 impl<R: Read> Reader<R> {
     pub(super) fn new(input: R) -> Self {
-        Self { input, checksum: CHECKSUM.digest(), decompressed_bytes_left: u64::MAX }
+        Self { input, checksum: CHECKSUM.digest(), position: 0, decompressed_bytes_left: u64::MAX }
     }
 
     /// Limits the total decompressed size. Use this limit for data from clients, because LZF data can expand a hundredfold.
@@ -42,6 +44,11 @@ impl<R: Read> Reader<R> {
         self.checksum.clone().finalize()
     }
 
+    /// Returns the number of bytes read so far.
+    pub(super) fn position(&self) -> u64 {
+        self.position
+    }
+
     pub(super) fn array<const N: usize>(&mut self) -> Result<[u8; N], RdbError> {
         let mut bytes = [0; N];
         self.input.read_exact(&mut bytes).map_err(|error| match error.kind() {
@@ -49,6 +56,7 @@ impl<R: Read> Reader<R> {
             _ => RdbError::Io(error),
         })?;
         self.checksum.update(&bytes);
+        self.position += N as u64;
         Ok(bytes)
     }
 
@@ -67,10 +75,12 @@ impl<R: Read> Reader<R> {
         if (bytes.len() as u64) < length { Err(RdbError::Truncated) } else { Ok(bytes) }
     }
 
-    fn bytes_at_most(&mut self, length: u64) -> Result<Bytes, RdbError> {
+    /// Reads `length` bytes, or fewer at the end of the input.
+    pub(super) fn bytes_at_most(&mut self, length: u64) -> Result<Bytes, RdbError> {
         let mut bytes = Vec::new();
         self.input.by_ref().take(length).read_to_end(&mut bytes)?;
         self.checksum.update(&bytes);
+        self.position += bytes.len() as u64;
         Ok(Bytes::from(bytes))
     }
 

@@ -237,7 +237,10 @@ fn file_is_converted_to_commands_and_skipped_keys_are_reported() {
     let converted = convert(&file[..], &mut commands, replace, now_ms, |key, loss| {
         unsupported.push((key.to_vec(), loss.to_owned()))
     });
-    assert_eq!(converted.unwrap(), ConversionStats { keys: 2, expired: 1, unsupported: 1, libraries: 1 });
+    assert_eq!(
+        converted.unwrap(),
+        ConversionStats { keys: 2, expired: 1, unsupported: 1, libraries: 1, warning: None }
+    );
     let reason = String::from("skipped: data of the module AAAAAAAAA cannot be stored in Annulus");
     assert_eq!(unsupported, [(b"foreign".to_vec(), reason)]);
     let payload = dump(&value).escape_ascii().to_string();
@@ -280,6 +283,37 @@ fn read_items(file: &[u8], now_ms: u64) -> Result<Vec<Item>, RdbError> {
         items.push(item);
     }
     Ok(items)
+}
+
+#[test]
+fn only_padding_and_a_transfer_mark_may_follow_the_end_of_a_file() {
+    let file = file_of("REDIS0009", &[b"\xfa\x0caof-preamble\xc0\0", b"\0\x01k\x01v"]);
+    let preamble = file_of("REDIS0009", &[b"\xfa\x0caof-preamble\xc0\x01", b"\0\x01k\x01v"]);
+    let mut with_checksum = file[..file.len() - 8].to_vec();
+    with_checksum.put_u64_le(CHECKSUM.checksum(&with_checksum));
+    let filled = |start: &[u8], bytes: usize| [start, &vec![b'*'; bytes - start.len()]].concat();
+    for (case, bytes, is_valid) in [
+        ("a transfer mark", [&with_checksum[..], &[b'f'; 40]].concat(), true),
+        ("more than a mark", [&with_checksum[..], &[b'f'; 41]].concat(), false),
+        ("Dragonfly's padding", filled(&file, 4096), true),
+        ("an incomplete block", filled(&file, 4095), false),
+        ("another block", filled(&file, 8192), false),
+        ("commands that fill a block", filled(&preamble, 4096), false),
+        ("a file that fills a block", filled(&file.repeat(2), 4096), false),
+        ("a block after a checksum", filled(&with_checksum, 4096), false),
+    ] {
+        assert_eq!(read_items(&bytes, 0).is_ok(), is_valid, "{case}");
+    }
+}
+
+/// The checksum of two concatenated payloads is that of the second, so it does not reveal them.
+#[test]
+fn data_after_the_end_of_a_payload_is_an_error() {
+    let payload = dump(&Value::String("value".into()));
+    assert!(matches!(restore(&payload.repeat(2)), Err(RdbError::Corrupt(_))));
+    assert!(matches!(restore(&[&payload[..], b"\n"].concat()), Err(RdbError::Checksum)));
+    let libraries = dump_libraries([Bytes::from("code")].iter());
+    assert!(restore_libraries(&libraries).is_ok() && restore_libraries(&libraries.repeat(2)).is_err());
 }
 
 /// Each payload is a hash with two fields: a, which expires at about 1,900,000,000 s, and b, which never expires. The exception is
