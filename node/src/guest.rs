@@ -206,6 +206,7 @@ impl Cluster for Guest {
             held: Duration::from_micros(reply.held_us),
             hint_targets: decode_ids(&reply.hint_targets),
             now_ms: Some(reply.now_ms).filter(|&now_ms| now_ms > 0),
+            flushed_until: reply.flushed_until,
         })
     }
 

@@ -52,7 +52,7 @@ pub trait Cluster: Send + Sync + 'static {
     /// Unregisters a backup.
     async fn end_backup(&self, number: u64) -> Result<(), String>;
 
-    /// Returns the timestamp of each database's last `FLUSHDB`.
+    /// Returns the timestamp of each database's last `FLUSHDB`. It includes every flush that was acknowledged before the call.
     async fn flush_times(&self) -> Vec<u64>;
 
     /// Returns the cluster's time, in milliseconds since the Unix epoch.
@@ -91,6 +91,8 @@ pub struct StepReply {
     pub hint_targets: BTreeSet<Uuid>,
     /// Its time after the step, in milliseconds since the Unix epoch.
     pub now_ms: Option<u64>,
+    /// The timestamp of each database's last `FLUSHDB`, as of its snapshot. Nodes up to version 0.10.0 report none.
+    pub flushed_until: Vec<u64>,
 }
 
 /// The status that a member reports.

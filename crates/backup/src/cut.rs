@@ -26,6 +26,7 @@ use crate::Error;
 use crate::cluster::{Cluster, SnapshotStep, StepReply};
 use crate::reader::{POLL_INTERVAL, Reader, no_ring_error};
 use crate::snapshots::{Cut, Members, STRAGGLER_TIMEOUT, Snapshots, gather_within};
+use annulus_redis::dataset::merge_flush_times;
 use dynamo::preference::MemberIndex;
 use dynamo::ring::DATA_LEVEL_ATOMIC;
 use std::collections::BTreeMap;
@@ -81,6 +82,9 @@ pub(crate) async fn take(reader: &Reader) -> Result<Option<Snapshots>, Error> {
             sleep(RETRY_INTERVAL).await;
         }
         let (planned, members) = wait_for_members(reader).await?;
+        // Nodes up to version 0.10.0 do not report the flushes of their snapshots. Query these before the cut, so that a later flush
+        // cannot empty the backup.
+        let mut flushed_until = reader.cluster.flush_times().await;
         let plan = Plan {
             cluster: &*reader.cluster,
             participants: &members,
@@ -89,7 +93,9 @@ pub(crate) async fn take(reader: &Reader) -> Result<Option<Snapshots>, Error> {
             is_enough: |members: &Members| planned.has_read_quorums(members),
         };
         if let Some((snapshots, taken)) = plan.execute(&planned).await {
-            let snapshots = allow_for_late_hints(snapshots, &members_of(&taken));
+            let mut snapshots = allow_for_late_hints(snapshots, &members_of(&taken));
+            taken.values().for_each(|(reply, _)| merge_flush_times(&mut flushed_until, &reply.flushed_until));
+            snapshots.cut.flushed_until = flushed_until;
             if !snapshots.cut.is_causal {
                 tracing::warn!("{NOT_CAUSAL_WARNING}");
             }

@@ -5,6 +5,7 @@
 
 use crate::cluster::Pages;
 use crate::rate_limiter::RateLimiter;
+use annulus_redis::dataset::without_flushed;
 use bytes::Bytes;
 use dynamo::object::Object;
 use dynamo::ring::RingView;
@@ -17,6 +18,8 @@ pub(crate) struct MergedExports {
     view: Arc<RingView>,
     exports: Vec<Export>,
     limiter: Arc<RateLimiter>,
+    /// The flush times that are applied to the merged objects.
+    flushed_until: Vec<u64>,
 }
 
 /// The export of one replica.
@@ -32,7 +35,13 @@ impl MergedExports {
     /// `sources` has one element for each replica, from which its export is fetched.
     pub(crate) fn new(view: Arc<RingView>, sources: Vec<Box<dyn Pages>>, limiter: Arc<RateLimiter>) -> Self {
         let export = |pages| Export { pages, items: Vec::new().into_iter(), next: None };
-        Self { view, exports: sources.into_iter().map(export).collect(), limiter }
+        Self { view, exports: sources.into_iter().map(export).collect(), limiter, flushed_until: Vec::new() }
+    }
+
+    /// Removes the values that these flushes hide, as a read does. A replica omits only objects that have no later value, and only for
+    /// the flushes that it knows.
+    pub(crate) fn without_flushed(self, flushed_until: Vec<u64>) -> Self {
+        Self { flushed_until, ..self }
     }
 
     /// Returns the next key and the merge of its objects from all replicas, or `None` at the end. The key is in its stored form, which
@@ -57,7 +66,8 @@ impl MergedExports {
                 Object::decode(object).map_err(|error| format!("the object of a key is corrupt: {error}"))?;
             merged = Some(merged.map_or_else(|| object.clone(), |merged| merged.merge(&object)));
         }
-        Ok(merged.map(|merged| (key, merged)))
+        let unflushed = merged.map(|merged| without_flushed(&self.flushed_until, &key, merged));
+        Ok(unflushed.map(|object| (key, object)))
     }
 
     /// Fetches `keys` again, so that `next` returns them. Call it only after `next` has returned `None`.

@@ -257,7 +257,8 @@ impl Reader {
     ) -> Result<(), Error> {
         let (mut next, last) = span.into_inner();
         while next <= last {
-            let (mut merged, end) = self.open(next, last).await?;
+            let (merged, end) = self.open(next, last).await?;
+            let mut merged = merged.without_flushed(self.flush_times().await);
             let (now_ms, level) = (self.cluster.now_ms(), self.view()?.ring().level);
             let (mut batch, mut converter, mut deferred) =
                 (B::default(), ItemConverter::new(now_ms), Deferred::default());
@@ -314,6 +315,14 @@ impl Reader {
             next = end + 1;
         }
         Ok(())
+    }
+
+    /// Returns the flush times as of the cut, or otherwise the current ones.
+    async fn flush_times(&self) -> Vec<u64> {
+        match self.snapshots() {
+            Some(snapshots) => snapshots.cut.flushed_until,
+            None => self.cluster.flush_times().await,
+        }
     }
 
     /// Starts exports on enough replicas. They begin at slot `first`, and end at slot `last` or at the end of the partition of

@@ -36,6 +36,9 @@ pub struct Cut {
     /// one was sent.
     #[serde(default, rename = "causal")]
     pub is_causal: bool,
+    /// The timestamp of each database's last `FLUSHDB` before the cut. It applies to all snapshots, also to those that lack the flush.
+    #[serde(default, rename = "flushedUntil")]
+    pub(crate) flushed_until: Vec<u64>,
 }
 
 /// A cut with its ring, whose preference lists determine which snapshots contain a partition.
@@ -50,7 +53,7 @@ impl Snapshots {
     pub(crate) fn new(view: Arc<RingView>, hints: PendingHints) -> Self {
         // Keep the ID below 2^53, so that every JSON parser represents it exactly.
         let id = Uuid::new_v4().as_u64_pair().1 & ((1 << 53) - 1);
-        Self { cut: Cut { id, epoch: view.epoch(), hints, is_causal: false }, view }
+        Self { cut: Cut { id, epoch: view.epoch(), hints, ..Cut::default() }, view }
     }
 
     /// Asks the nodes to drop the snapshots. If a node does not respond, its snapshot expires later.

@@ -9,9 +9,7 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
-use dynamo::object::{
-    Actor, Context, ContextError, Kind, Object, Payload, Value, pack_string, pack_tree, strip_marker,
-};
+use dynamo::object::{Actor, Context, ContextError, Kind, Object, Payload, Value, pack_tree, strip_marker};
 
 /// Allowance for the timestamp, expiry and framing of a sibling in a reply, in bytes.
 const SIBLING_OVERHEAD_BYTES: usize = 96;
@@ -87,15 +85,10 @@ fn legacy_siblings(object: &Object, now_ms: u64) -> Siblings {
         return Siblings::default();
     }
     let mut siblings = Page::default().select(object, now_ms);
-    if let Some(counter) = object.visible(now_ms).filter(|visible| visible.kind == Kind::String) {
+    if let Some(counter) = object.incremented_string(now_ms) {
         // The increments apply to the latest sibling.
         siblings.values.pop_if(|value| object.siblings().all(|(_, other)| other.timestamp <= value.timestamp));
-        siblings.values.push(Value {
-            timestamp: object.max_timestamp().unwrap_or_default(),
-            expires_at_ms: counter.expires_at_ms,
-            payload: Payload::Bytes(pack_string(counter.string())),
-            is_overwrite: false,
-        });
+        siblings.values.push(counter);
     }
     siblings
 }

@@ -2,6 +2,7 @@
 
 pub mod config;
 pub mod database;
+pub mod flush_times;
 mod head;
 pub mod hidden_keys;
 mod page_key;

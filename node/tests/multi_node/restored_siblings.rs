@@ -1,5 +1,7 @@
 //! Every route of a backup and restore keeps the siblings that gRPC's `Get` returns.
 
+mod hidden;
+
 use super::virtual_time::{GUEST, RESETS_CONNECTION, START_MS, VirtualRing, query};
 use annulus_backup::{Location, Progress, Report, RestoreOptions, archive};
 use annulus_node::guest::Guest;
@@ -51,8 +53,9 @@ struct Site {
     keys: usize,
 }
 
+/// Beyond the first hundred, keys share hash slots.
 fn key(number: usize) -> String {
-    format!("key:{number}")
+    format!("{{{}}}key:{number}", number % 100)
 }
 
 /// Returns a stopped ring with its own identity. All rings of a test must be created at the same time, to have the same clock.

@@ -13,10 +13,9 @@ use crate::marker::ReplayState;
 use crate::progress::Progress;
 use crate::retry::cluster_error;
 use annulus_redis::database::Database;
-use annulus_redis::dataset::Entry;
+use annulus_redis::dataset::{self, Entry, flush_time};
 use async_trait::async_trait;
 use bytes::Bytes;
-use dynamo::hlc::Hlc;
 use dynamo::object::Object;
 use dynamo::token::{SLOTS, slot};
 use futures::future::try_join_all;
@@ -153,7 +152,7 @@ impl Replay {
             let time = flush_time(&goal.flushed_until, database);
             if time > flush_time(&state.flushed_until, database) {
                 self.target.flush(database).await?;
-                earliest = earliest.min(time);
+                earliest = earliest.min(time.0);
             }
         }
         let mut applied_ms = None;
@@ -249,15 +248,9 @@ fn with_advice(error: Error, intact_ms: Option<u64>) -> Error {
     }
 }
 
-fn flush_time(flushed_until: &[u64], database: Database) -> u64 {
-    flushed_until.get(usize::from(database.number())).copied().unwrap_or(0)
-}
-
 fn without_flushed((key, object): Entry, flushed_until: &[u64]) -> Entry {
-    match flush_time(flushed_until, Database::of_key(&key)) {
-        0 => (key, object),
-        time => (key, object.flushed(Hlc(time))),
-    }
+    let object = dataset::without_flushed(flushed_until, &key, object);
+    (key, object)
 }
 
 #[cfg(test)]

@@ -12,6 +12,7 @@ use crate::cut::{NOT_CAUSAL_WARNING, Plan, Taken};
 use crate::reader::{no_ring_error, span_slots};
 use crate::replicas::PendingHints;
 use crate::snapshots::{Members, Snapshots, gather};
+use annulus_redis::dataset::merge_flush_times;
 use bytes::Bytes;
 use dynamo::object::Object;
 use dynamo::preference::MemberIndex;
@@ -212,9 +213,7 @@ impl Round<'_> {
             for (member, page) in pages {
                 positions.extend(page.next.map(|next| (member, next)));
                 seen.insert(member, page.end);
-                let flushed = &mut segment.flushed_until;
-                flushed.resize(flushed.len().max(page.flushed_until.len()), 0);
-                flushed.iter_mut().zip(page.flushed_until).for_each(|(known, time)| *known = time.max(*known));
+                merge_flush_times(&mut segment.flushed_until, &page.flushed_until);
                 for key in page.keys {
                     if !keys.contains(&key) {
                         keys_bytes += key.len() + KEY_OVERHEAD_BYTES;

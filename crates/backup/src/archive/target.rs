@@ -64,7 +64,7 @@ impl ClusterTarget {
     }
 
     fn record_siblings(&self, entry: &Entry) {
-        if dataset::siblings_of(entry, 0).is_some() {
+        if dataset::may_have_siblings(entry) {
             self.marker.lock().has_siblings = true;
         }
     }

@@ -6,6 +6,7 @@
 use crate::memory::{KEYS, Shared, cluster};
 use crate::{assert_has_all_keys, directory, options};
 use annulus_backup::{Manifest, Progress, SnapshotStep, create};
+use dynamo::hlc::Hlc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -117,4 +118,12 @@ async fn a_cut_is_causal_only_if_its_snapshots_are_taken_within_the_holds() {
         let found = (manifest.cut.unwrap().is_causal, snapshots, cluster.0.holds.load(Relaxed));
         assert_eq!(found, expected, "{take_ms:?}");
     }
+}
+
+#[tokio::test]
+async fn flush_that_only_one_snapshot_has_applies_to_all() {
+    let ((_temp_dir, destination), cluster) = (directory(), cluster(NO_EXPORT_FAILURE, Duration::ZERO));
+    *cluster.0.flushed_until.lock() = vec![Hlc::from_wall(1000).0];
+    let manifest = create(cluster, &destination, &options("one"), &Progress::default()).await.unwrap();
+    assert_eq!(manifest.keys, 0);
 }

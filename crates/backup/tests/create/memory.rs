@@ -44,6 +44,8 @@ pub(crate) struct Memory {
     pub(crate) failing: Mutex<Vec<(u16, SnapshotStep)>>,
     /// For each node, the time that it needs for a snapshot. `None` stands for version 0.7.0, which has no holds.
     pub(crate) take_times: Mutex<[Option<Duration>; 3]>,
+    /// The flush times in the snapshots of node 0. The other nodes and the backup's process have not learned of them.
+    pub(crate) flushed_until: Mutex<Vec<u64>>,
     /// Number of holds that the nodes have started.
     pub(crate) holds: AtomicU64,
     /// Number of keys that the key logs list in every round.
@@ -119,6 +121,9 @@ impl Cluster for Shared {
     ) -> Result<StepReply, String> {
         let take_time = self.0.take_times.lock()[usize::from(member.0)];
         let mut reply = StepReply { supports_hold: take_time.is_some(), ..StepReply::default() };
+        if member.0 == 0 {
+            reply.flushed_until.clone_from(&self.0.flushed_until.lock());
+        }
         if let Some(take_time) = take_time.filter(|_| holds_writes && step == SnapshotStep::Take) {
             self.0.holds.fetch_add(1, Relaxed);
             reply.held = Duration::from_millis(90);
@@ -218,6 +223,7 @@ pub(crate) fn cluster_at(level: u32, pages_left: i64, page_time: Duration) -> Ar
         snapshots,
         failing,
         take_times,
+        flushed_until: Mutex::default(),
         holds,
         changed_keys,
         exported_snapshots,

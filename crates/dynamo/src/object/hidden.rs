@@ -1,13 +1,13 @@
 //! *Hidden siblings*: the live strings that a get returns, but `GET` does not, because a concurrent write has a later
 //! timestamp. That write may be a deletion, or have expired, so a key can exist without being [visible](Object::visible).
 
-use super::visible::is_collection;
-use super::{Object, Payload, Value};
+use super::visible::{is_collection, pack_string};
+use super::{Kind, Object, Payload, Value};
 
 impl Object {
     /// Returns the hidden siblings, in no particular order. An overwrite that has lost is not among them.
     pub fn hidden_siblings(&self, now_ms: u64) -> impl Iterator<Item = &Value> {
-        let winner = (self.sibling_count() > 1 && self.is_plain()).then(|| self.winner()).flatten();
+        let winner = (self.sibling_count() > 1).then(|| self.winner()).flatten();
         let others =
             winner.map(|winner| self.current_siblings().filter(move |value| !std::ptr::eq(*value, winner)));
         others.into_iter().flatten().filter(move |value| is_live_string(value, now_ms))
@@ -27,11 +27,25 @@ impl Object {
         let mut values: Vec<Value> = self.hidden_siblings(now_ms).cloned().collect();
         let winner = self.winner().filter(|_| !values.is_empty())?;
         values.sort_by_key(|value| value.timestamp);
-        values.push(match winner.is_live_at(now_ms) {
-            true => is_live_string(winner, now_ms).then(|| winner.clone())?,
-            false => Value { payload: Payload::Tombstone, expires_at_ms: None, ..*winner },
+        values.push(match self.visible(now_ms) {
+            Some(_) if self.is_collection(now_ms) => return None,
+            Some(_) => self.incremented_string(now_ms).unwrap_or_else(|| winner.clone()),
+            None => Value { payload: Payload::Tombstone, expires_at_ms: None, ..*winner },
         });
         Some(values)
+    }
+
+    /// Returns the visible string of an object from an old data level, with the increments that are stored outside its siblings. For
+    /// gets and for copies, it takes the place of the latest sibling.
+    #[must_use]
+    pub fn incremented_string(&self, now_ms: u64) -> Option<Value> {
+        let visible = self.visible(now_ms).filter(|visible| !self.is_plain() && visible.kind == Kind::String)?;
+        Some(Value {
+            timestamp: self.max_timestamp().unwrap_or_default(),
+            expires_at_ms: visible.expires_at_ms,
+            payload: Payload::Bytes(pack_string(visible.string())),
+            is_overwrite: false,
+        })
     }
 }
 
@@ -41,7 +55,7 @@ fn is_live_string(value: &Value, now_ms: u64) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{Actor, Context, Kind, pack_tree};
+    use super::super::{Actor, Context, pack_tree};
     use super::*;
     use crate::hlc::Hlc;
 

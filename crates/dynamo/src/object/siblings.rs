@@ -173,9 +173,10 @@ impl Object {
     }
 
     /// Applies a `FLUSHDB` at the time `until`: removes all data written up to and including that time. The version vector is kept.
+    /// The time zero stands for no flush. Reads and exports both call this method, after they have merged the replicas' copies.
     #[must_use]
     pub fn flushed(mut self, until: Hlc) -> Self {
-        if self.is_empty() {
+        if until == Hlc::default() || self.is_empty() {
             return self;
         }
         for entry in &mut self.entries {

@@ -12,7 +12,7 @@ use crate::transaction::messages::{ObjectWrite, ProgramResult};
 use crate::transaction::program::{Program, Writes};
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
-use dynamo::object::{Kind, Object, Payload, Value, pack_string};
+use dynamo::object::{Kind, Object, Payload, Value, Visible, pack_string};
 use dynamo::token::slot;
 use std::collections::BTreeMap;
 
@@ -29,7 +29,7 @@ pub type Entry = (Bytes, Object);
 pub fn group_entries(entries: Vec<Entry>) -> Vec<Vec<Entry>> {
     let (mut groups, mut by_slot) = (Vec::new(), BTreeMap::<u16, (Vec<Entry>, usize)>::new());
     for entry in entries {
-        if is_plain(&entry) || siblings_of(&entry, 0).is_some() {
+        if is_plain(&entry) || may_have_siblings(&entry) {
             groups.push(vec![entry]);
             continue;
         }
@@ -91,16 +91,24 @@ async fn put_plain(
 }
 
 /// Returns the [siblings](Object::siblings_to_copy) of an entry for a client's key.
-#[must_use]
-pub fn siblings_of((key, object): &Entry, now_ms: u64) -> Option<Vec<Value>> {
+fn siblings_of((key, object): &Entry, now_ms: u64) -> Option<Vec<Value>> {
     object.siblings_to_copy(now_ms).filter(|_| Database::of_key(key).is_client_database())
+}
+
+/// Whether an entry has siblings to copy at any time. A collection may hide them until it expires.
+#[must_use]
+pub fn may_have_siblings((key, object): &Entry) -> bool {
+    Database::of_key(key).is_client_database() && object.hidden_siblings(0).next().is_some()
 }
 
 /// Whether a plain write can store the entry. Over a key that a transaction has written, it would turn a collection into a string.
 #[must_use]
 pub fn is_plain((key, object): &Entry) -> bool {
-    Database::of_key(key).is_client_database()
-        && object.visible_ignoring_expiry().is_none_or(|visible| visible.kind == Kind::String)
+    // At data level 1, a set or hash may remain when a concurrent string expires.
+    let stays_string = |visible: Visible<'_>| {
+        visible.kind == Kind::String && visible.expires_at_ms.is_none_or(|at_ms| !object.is_collection(at_ms))
+    };
+    Database::of_key(key).is_client_database() && object.visible_ignoring_expiry().is_none_or(stays_string)
 }
 
 /// Executes `FLUSHDB`.

@@ -16,11 +16,12 @@ mod legacy;
 mod restore_state;
 mod siblings;
 
+pub use annulus_store::flush_times::{flush_time, merge_flush_times, without_flushed};
 pub use annulus_store::hidden_keys::is_archived;
 pub use current::{
     Key, KeyPage, has_keys, has_more_keys_than, read_keys, remove, remove_all, remove_libraries, scan_keys,
 };
-pub use entries::{Entry, flush_database, group_entries, is_plain, put_entries, siblings_of};
+pub use entries::{Entry, flush_database, group_entries, is_plain, may_have_siblings, put_entries};
 pub use keys::{
     ItemConverter, PutError, is_large_bit_array, put, put_difference, put_if_absent, put_if_unchanged,
     put_libraries, read_chunked_string, version_of,

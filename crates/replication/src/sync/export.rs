@@ -16,6 +16,7 @@ use crate::storage::{Engine, EngineError, Work};
 use annulus_proto::uuid_bytes;
 use annulus_proto::v1::{ExportRequest, PageReply, SlotRange};
 use annulus_store::database::Database;
+use annulus_store::flush_times::flush_time;
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
 use dynamo::object::Object;
@@ -152,14 +153,10 @@ impl Export {
     }
 
     /// Whether an object was written after its database's last `FLUSHDB` or `FLUSHALL`, if any. Flushed objects may still be
-    /// stored, but must not be exported. An object that has no readable timestamp is exported.
+    /// stored, but must not be exported. An object that has no readable timestamp is exported. The reader removes the flushed values
+    /// of the other objects, because this node may have missed a flush.
     fn survives_flush(&self, key: &[u8], object: &[u8]) -> bool {
-        let flushed_until = Hlc(self
-            .snapshot
-            .flushed_until
-            .get(usize::from(Database::of_key(key).number()))
-            .copied()
-            .unwrap_or(0));
+        let flushed_until = flush_time(&self.snapshot.flushed_until, Database::of_key(key));
         let newest = || Object::decode(Bytes::copy_from_slice(object)).ok()?.max_timestamp();
         flushed_until == Hlc::default() || newest().is_none_or(|newest| newest > flushed_until)
     }

@@ -214,9 +214,6 @@ impl Flushes {
     /// Returns the object without the values that a flush hides.
     #[must_use]
     pub fn without_flushed(&self, key: &[u8], object: Object) -> Object {
-        match self.time_of(key) {
-            until if until > Hlc::default() => object.flushed(until),
-            _ => object,
-        }
+        object.flushed(self.time_of(key))
     }
 }
