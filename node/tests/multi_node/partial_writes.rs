@@ -116,8 +116,8 @@ async fn subscriber_does_not_silently_miss_the_events_of_a_partial_mset() {
     let (free, node) = (tag_apart_from(&ring, FULL), ring.outsider(FULL));
     let (mut client, mut subscriber) = (ring.client(node).await, ring.subscriber(node).await);
     query::<()>(&mut client, "CONFIG SET notify-keyspace-events E$").await;
-    subscriber.subscribe("__keyevent@0__:set").await.unwrap();
     fill_disks(&ring, FULL).await;
+    subscriber.subscribe("__keyevent@0__:set").await.unwrap();
     let reply = run(&mut client, &format!("MSET {free} 1 {FULL} 1")).await;
     assert!(reply.starts_with("-DISKFULL"), "{reply}");
     let event_or_disconnection = timeout(Duration::from_secs(10), subscriber.on_message().next()).await;

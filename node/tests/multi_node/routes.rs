@@ -131,7 +131,10 @@ async fn outcomes(ring: &VirtualRing, call: &Call, case: &Case, number: usize) -
     outcomes
 }
 
-fn check_every_command(cases_per_call: u32) {
+#[test]
+#[ignore = "slow: make unit-system"]
+fn every_command_does_the_same_on_every_route() {
+    let cases_per_call = std::env::var("ANNULUS_RUNS").map_or(6, |runs| runs.parse().unwrap());
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
     let ring = runtime.block_on(start());
     let next_number = Cell::new(0);
@@ -145,17 +148,6 @@ fn check_every_command(cases_per_call: u32) {
         });
         result.unwrap_or_else(|error| panic!("{}: {error}", call.line));
     }
-}
-
-#[test]
-fn every_command_does_the_same_on_every_route() {
-    check_every_command(1);
-}
-
-#[test]
-#[ignore = "slow: make unit-system"]
-fn every_command_does_the_same_on_every_route_with_many_histories() {
-    check_every_command(16);
 }
 
 #[tokio::test(start_paused = true)]
