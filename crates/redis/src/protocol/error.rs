@@ -118,7 +118,7 @@ pub(crate) enum CommandError {
     #[error("{1}")]
     Aborted(AbortCause, String),
     /// One part of a request has failed with this error, and other parts have taken effect.
-    #[error("{}. The request was executed in parts, and some of them took effect", without_promise(.0))]
+    #[error("{}. The request was executed in parts, and some of them took effect", before_sentence(.0))]
     Partial(Box<CommandError>),
     /// Any other error with a constant text.
     #[error("{0}")]
@@ -168,7 +168,15 @@ impl CommandError {
 
     /// Returns the error for a script that has failed with this error, and keeps its earlier writes.
     pub(crate) fn after_writes_of_script(&self) -> Self {
-        Self::Other(format!("{}. The script's earlier writes took effect", without_promise(self)))
+        // `Other` has the text that the script has raised.
+        let text =
+            if matches!(self, Self::Other(_)) { self.to_string() } else { self.without_promise().to_string() };
+        Self::Other(format!("{}. The script's earlier writes took effect", text.trim_end_matches('.')))
+    }
+
+    /// Returns the error without its promise that nothing was written.
+    pub(crate) fn without_promise(&self) -> Self {
+        Self::Other(self.to_string().replace("; nothing was written", "").replace(". Nothing was written", ""))
     }
 
     /// Whether the write that has failed in this way may still take effect.
@@ -286,9 +294,8 @@ pub(crate) fn excerpt(argument: Option<&Bytes>) -> String {
 }
 
 /// Returns the text of an error without its promise that nothing was written, so that another sentence can follow.
-fn without_promise(error: &CommandError) -> String {
-    let text = error.to_string().replace("; nothing was written", "").replace(". Nothing was written", "");
-    text.trim_end_matches('.').to_owned()
+fn before_sentence(error: &CommandError) -> String {
+    error.without_promise().to_string().trim_end_matches('.').to_owned()
 }
 
 fn refusal_message(refusal: &Refusal) -> String {

@@ -99,6 +99,9 @@ async fn text_of_an_error_does_not_discard_writes() {
         "error('not enough memory', 0)",
         "error({err = 'ERR not enough memory'})",
         "error(select(2, xpcall(function() error('not enough memory', 0) end, tostring)), 0)",
+        "error(select(2, pcall(error, 'not enough memory', 0)))",
+        "coroutine.wrap(function() error('not enough memory', 0) end)()",
+        "local kept = string.rep('x', 2^24) coroutine.wrap(function() error('not enough memory') end)()",
     ] {
         let body = format!("redis.call('INCR', 'writes') {failure}");
         for reply in [eval(&mut client, &body).await, call_function(&mut client, &body).await] {
@@ -117,4 +120,48 @@ async fn library_that_runs_out_of_memory_discards_writes() {
         assert!(reply.contains("not enough memory"), "{reply}");
     }
     assert_eq!(client.query("GET key").await, "nil");
+}
+
+#[tokio::test]
+async fn script_that_catches_a_failed_allocation_discards_writes() {
+    let mut client = Client::new().await;
+    let fill =
+        "local function fill() local s = string.rep('x', 2^23) return s .. s .. s .. s .. s .. s .. s .. s end";
+    for failure in [
+        "error(select(2, pcall(fill)))",
+        "pcall(fill)",
+        "coroutine.wrap(fill)()",
+        "assert(coroutine.resume(coroutine.create(fill)))",
+    ] {
+        let body = format!("redis.call('SET', 'key', 1) {fill} {failure}");
+        for reply in [eval(&mut client, &body).await, call_function(&mut client, &body).await] {
+            assert!(reply.contains("needs more than 64 MiB"), "{failure}: {reply}");
+        }
+        assert_eq!(client.query("GET key").await, "nil", "{failure}");
+    }
+}
+
+#[tokio::test]
+async fn wrapped_coroutine_passes_values_and_errors() {
+    let mut client = Client::new().await;
+    let body = "local next = coroutine.wrap(function(a) error(coroutine.yield(a, 2), 0) end)";
+    assert_eq!(eval(&mut client, &format!("{body} return {{next(1)}}")).await, "(:1 :2)");
+    let reply = eval(&mut client, &format!("{body} next(1) next('failure')")).await;
+    assert!(reply.starts_with("-ERR user_script:1: failure script:"), "{reply}");
+}
+
+#[tokio::test]
+async fn field_of_a_result_does_not_make_it_an_error() {
+    let mut client = Client::new().await;
+    let body = "return {1, 2, is_raised = 1, raised = {}}";
+    assert_eq!([eval(&mut client, body).await, call_function(&mut client, body).await], ["(:1 :2)"; 2]);
+}
+
+#[tokio::test]
+async fn error_after_a_write_keeps_the_text_of_the_script() {
+    let mut client = Client::new().await;
+    let body = "redis.call('SET', 'key', 1) error('order refused; nothing was written')";
+    for reply in [eval(&mut client, body).await, call_function(&mut client, body).await] {
+        assert!(reply.contains("order refused; nothing was written") && reply.ends_with("took effect"), "{reply}");
+    }
 }

@@ -38,5 +38,6 @@ local function to_error_reply(err)
 end
 local ok, result = xpcall(function() return callback(keys, arguments) end, to_error_reply)
 if not ok and type(result) ~= "table" then error(result, 0) end
-if not ok then result.is_raised = true end
+-- Mark the error with a reference to itself, which no ordinary result has.
+if not ok then result.raised = result end
 return result

@@ -90,6 +90,8 @@ struct ScriptState {
     random: Option<Rand48>,
     /// Total size in bytes of the messages that the script has published.
     published_bytes: usize,
+    /// How many commands of the transaction had written before the script started.
+    earlier_writes: usize,
     /// Why the script was stopped. A stopped script cannot continue, even if it catches the error.
     stopped: Option<&'static str>,
 }
@@ -98,6 +100,7 @@ impl ScriptState {
     fn new(store: SnapshotStore, scope: Scope) -> Self {
         let started = Instant::now();
         Self {
+            earlier_writes: store.writing_commands(),
             store,
             scope,
             read_only: false,
@@ -325,8 +328,7 @@ impl Interpreter {
             return (Err(CommandError::Fixed(reason)), false);
         }
         match result {
-            // `call.lua` catches the error of a function, to add its position, and returns it with this mark.
-            Ok((true, Value::Table(error))) if error.raw_get("is_raised").unwrap_or(false) => {
+            Ok((true, Value::Table(error))) if is_raised_by_function(&error) => {
                 (Err(CommandError::Other(values::error_text(&Value::Table(error), "", last_line))), true)
             }
             Ok((true, value)) => (values::to_reply(&value, protocol), true),
@@ -366,6 +368,11 @@ impl Interpreter {
         self.scripts.insert(sha.to_owned(), script.clone());
         Ok(script)
     }
+}
+
+/// Whether a result is the error of a function. `call.lua` catches that error to add its position, and returns it with a mark.
+fn is_raised_by_function(result: &Table) -> bool {
+    result.raw_get::<Value>("raised").is_ok_and(|mark| mark.as_table() == Some(result))
 }
 
 fn first_line(error: &mlua::Error) -> String {

@@ -26,6 +26,7 @@ pub(super) fn library(lua: &Lua) -> mlua::Result<Table> {
     native.set("version", REDIS_VERSION)?;
     // `REDIS_VERSION` as a number, with one byte for each component.
     native.set("version_number", 0x0007_0405)?;
+    native.set("initial_bytes_max", super::GC_THRESHOLD_BYTES)?;
     native.set("call", function(lua, |lua, packed| redis_call(lua, values::unpack(packed)))?)?;
     native.set(
         "call_unpacked",
@@ -100,7 +101,11 @@ fn current_line(lua: &Lua) -> Option<usize> {
 static LOG_LIMITER: crate::clients::audit::LogLimiter = crate::clients::audit::LogLimiter::new();
 
 /// Implements `redis.log`. In a warning, `left_out` is the number of warnings that were suppressed since the previous one.
-fn log(_: &Lua, (level, text): (i64, MultiValue)) -> mlua::Result<()> {
+fn log(lua: &Lua, (level, text): (i64, MultiValue)) -> mlua::Result<()> {
+    // A run that lacks keys computes with guesses, and the script will run again.
+    if script_state(lua)?.store.missing_count() > 0 {
+        return Ok(());
+    }
     let text: Vec<String> = text.iter().map(|value| value.to_string().unwrap_or_default()).collect();
     let text: String = text.join(" ").chars().take(1024).collect();
     if level < LOG_WARNING {
@@ -132,8 +137,12 @@ fn redis_call(
 ) -> mlua::Result<(Value, bool)> {
     let mut state = script_state(lua)?;
     let arguments = values::to_arguments(arguments)?;
-    let reply =
-        arguments.and_then(|arguments| execute_command(lua, &mut state, &arguments)).unwrap_or_else(Reply::from);
+    let reply = match arguments.and_then(|arguments| execute_command(lua, &mut state, &arguments)) {
+        Ok(reply) => reply,
+        // The error may become that of the script, whose earlier writes take effect.
+        Err(error) if state.store.writing_commands() > state.earlier_writes => error.without_promise().into(),
+        Err(error) => error.into(),
+    };
     let (failed, protocol) = (reply.is_error(), state.scope.protocol);
     drop(state);
     Ok((values::from_reply(lua, reply, protocol)?, failed))

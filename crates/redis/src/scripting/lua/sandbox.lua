@@ -179,6 +179,30 @@ function base.xpcall(body, handler)
   end))
 end
 
+-- `pcall`, coroutines and `loadstring` have no handler. If they catch exactly Lua's message, the memory use tells whether an allocation
+-- has failed, or the script has raised that text without a position.
+local function check_caught(ok, ...)
+  if not ok and ... == OUT_OF_MEMORY and collectgarbage("count") * 1024 > native.initial_bytes_max then
+    native.out_of_memory()
+  end
+  return ok, ...
+end
+
+local create, resume = coroutine.create, coroutine.resume
+function coroutine.resume(...)
+  return check_caught(resume(...))
+end
+
+local function results_or_raise(ok, ...)
+  -- Level 2 is a tail call, and level 3 is the caller of the wrapped coroutine.
+  if not ok then error((...), 3) end
+  return ...
+end
+function coroutine.wrap(body)
+  local thread = create(body)
+  return function(...) return results_or_raise(check_caught(resume(thread, ...))) end
+end
+
 -- Returns the message of an error raised by Lua or a library.
 local function error_message(err)
   return (tostring(err):gsub("^runtime error: ", ""):gsub("\n.*", ""))
@@ -192,7 +216,7 @@ local function unwrap_error(ok, ...)
   return false, type(err) == "table" and err.err or err
 end
 function base.pcall(...)
-  return unwrap_error(pcall(...))
+  return unwrap_error(check_caught(pcall(...)))
 end
 -- string.dump would produce bytecode. The native replacement of string.rep limits the size of the result.
 string.dump, string.rep = nil, native.repeated
@@ -253,7 +277,7 @@ return function(script, keys, arguments)
     -- Reject bytecode, which could escape the sandbox. It starts with byte 27 (ESC).
     if type(text) ~= "string" or text:byte(1) == 27 then return nil, "only text can be loaded" end
     if #text > 2^20 then return nil, "the text is too long" end
-    local chunk, reason = loadstring(text, name)
+    local chunk, reason = check_caught(loadstring(text, name))
     if chunk then setfenv(chunk, environment) end
     return chunk, reason
   end
