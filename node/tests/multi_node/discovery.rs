@@ -153,3 +153,43 @@ async fn command_that_times_out_behind_a_large_script_is_known_to_have_written_n
     let (_, errors) = increment_during(&ring, spawn_eval(&ring, &script, &key(0, 1)).await).await;
     assert!(!errors.is_empty() && errors.iter().all(|code| code == "OVERLOADED"), "{errors:?}");
 }
+
+#[tokio::test(start_paused = true)]
+async fn independent_keys_after_a_linked_list_are_read_together() {
+    let script = "local key = ARGV[1] for step = 1, 200 do key = redis.call('GET', key) .. '' end \
+         for id = 1, 1000 do redis.call('SET', '{' .. id % 200 .. '}new' .. id, 1) end return 1";
+    let ring = ring_with_list(200, 1).await;
+    // The timeout allows about 400 round trips.
+    ring.network.latency_ms.store(5, Relaxed);
+    let (reply, runs) = count_runs(&ring, "EVAL", script, &key(0, 1)).await;
+    assert_eq!(reply, Ok(1));
+    assert!(runs < 80, "{runs} runs");
+}
+
+#[tokio::test(start_paused = true)]
+async fn script_that_has_waited_in_the_queue_ends_before_its_client_times_out() {
+    let ring = ring_with_list(1000, 1).await;
+    ring.network.latency_ms.store(10, Relaxed);
+    let mut scripts = Vec::new();
+    for _ in 0..2 {
+        let mut client = ring.client(0).await;
+        // With a key in another slot, each read in the home slot takes a round trip.
+        let eval = cmd("EVAL").arg(FOLLOW_LIST).arg(2).arg(&["{0}", "{other}"]).arg(key(0, 1)).clone();
+        scripts.push(tokio::spawn(async move { eval.exec_async(&mut client).await.unwrap_err() }));
+        sleep(Duration::from_secs(1)).await;
+    }
+    let errors = join_all(scripts).await.into_iter().map(Result::unwrap).collect::<Vec<_>>();
+    assert_eq!(errors.iter().map(|error| error.code().unwrap()).collect::<Vec<_>>(), ["ERR", "OVERLOADED"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn guessed_values_are_not_logged() {
+    let script = "for id = 0, 19 do \
+                  if redis.call('GET', '{0}' .. id) ~= '{0}' .. id + 1 then redis.log(redis.LOG_DEBUG, 'wrong') end end";
+    let ring = ring_with_list(20, 1).await;
+    let lines = Arc::new(AtomicUsize::new(0));
+    let _default =
+        tracing::subscriber::set_default(tracing_subscriber::registry().with(LogCounter(lines.clone())));
+    cmd("EVAL").arg(script).arg(0).exec_async(&mut ring.client(0).await).await.unwrap();
+    assert_eq!(lines.load(Relaxed), 0);
+}

@@ -248,8 +248,7 @@ impl Transactions {
                 Some(reply) => reply,
                 None => {
                     let (since, bytes_before) = (Instant::now(), locks.read_bytes);
-                    let mut execution =
-                        Execution { leader, locks, run: &mut run, batch_deadline: batch.deadline, batch_length };
+                    let mut execution = Execution { leader, locks, run: &mut run, batch_length };
                     let reply = self.run_one(&mut execution, request).await;
                     if locks.read_bytes > bytes_before + LARGE_READ_BYTES {
                         request.large_read_time += since.elapsed();
@@ -306,7 +305,8 @@ impl Transactions {
                 }
                 ProgramOutcome::NeedsKeys(missing) => missing,
             };
-            let discovery = discovery.get_or_insert_with(|| Discovery::new(self, request));
+            let home = execution.locks.home();
+            let discovery = discovery.get_or_insert_with(|| Discovery::new(self, home, request));
             match Box::pin(discovery.prepare_rerun(execution, request, missing)).await {
                 Ok(()) => {}
                 Err(DiscoveryError::Transaction(error)) => return Ok(Err(error.into())),

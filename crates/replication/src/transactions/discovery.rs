@@ -2,8 +2,8 @@
 //!
 //! A run that lacks keys continues speculatively, and reports all keys that it would need. The leader reads them together, and runs
 //! the program again. That takes few round trips, but each rerun repeats the work of the earlier ones. If reruns find too few keys
-//! for their cost, as in a linked list, the leader starts a [waiting run](super::waiting_run) instead. The total work is therefore
-//! linear in the number of keys.
+//! for their cost, as in a linked list, the leader starts a [waiting run](super::waiting_run) instead. That run is stopped once it
+//! has cost about as much as a rerun, because the remaining keys may be independent. The total work is linear in the number of keys.
 //!
 //! Other transactions wait for the slots that the program has locked, so a program that cannot finish is stopped before they time out.
 
@@ -12,10 +12,11 @@ use super::home::Locks;
 use super::leader::Leader;
 use super::request::{OTHER_SLOTS_MAX, QueuedTransaction};
 use super::run::Run;
-use super::{Body, KEYS_MAX, Transactions, extra_timeout, too_many_keys};
+use super::{Body, KEYS_MAX, Transactions, extra_timeout, slot_is_busy, too_many_keys};
 use annulus_store::{PageKey, READ_SET_BYTES_MAX, RequestError, Snapshot, read_set_too_large, reads_too_slow};
 use bytes::Bytes;
 use dynamo::token::slot;
+use std::time::Duration;
 use tokio::time::Instant;
 
 /// How often the reruns of a program may access each of its keys, on average.
@@ -25,6 +26,10 @@ const RERUNS_PER_KEY_MAX: usize = 32;
 const PAGE_BATCH_MIN: usize = 8;
 /// How often a program may need new keys after a waiting run has read all its keys. Its keys then depend on the time.
 const DIVERGENCES_MAX: u32 = 64;
+/// A waiting run may read as many keys as are already known, but at least this many.
+const WAITING_KEYS_MIN: usize = 512;
+/// For that limit, a read in another slot counts as this many keys.
+const KEYS_PER_ROUND_TRIP: usize = 8;
 
 /// Limits the work that the reruns of a program repeat to a multiple of its number of keys.
 #[derive(Default)]
@@ -42,6 +47,30 @@ impl RerunBudget {
         self.repeated_keys += keys;
         self.repeated_keys <= keys * RERUNS_PER_KEY_MAX
     }
+
+    /// Uses up the budget for `known_keys`, so that only keys that later reruns find earn further reruns.
+    fn exhaust(&mut self, known_keys: usize) {
+        self.repeated_keys = known_keys * RERUNS_PER_KEY_MAX;
+    }
+}
+
+/// What a transaction retains across its attempts, so that a retry does not renew its limits.
+#[derive(Default)]
+pub(super) struct DiscoveryHistory {
+    time: Option<DiscoveryTime>,
+    /// Number of slots that waiting runs have added to the transaction. They earn no time for further waiting.
+    waited_slots: usize,
+    /// Number of times that it has needed new keys although a waiting run had just read all its keys.
+    divergences: u32,
+}
+
+/// The time that a transaction has for discovery.
+#[derive(Clone, Copy)]
+struct DiscoveryTime {
+    /// When the transaction first lacked keys.
+    started: Instant,
+    /// Its deadline is at least this, because waiting behind a large batch has extended its timeout.
+    earliest_deadline: Instant,
 }
 
 /// Why a transaction cannot discover more keys.
@@ -56,7 +85,6 @@ pub(super) struct Execution<'a, 'leader, 'locks> {
     pub(super) leader: &'a mut Leader<'leader>,
     pub(super) locks: &'a mut Locks<'locks>,
     pub(super) run: &'a mut Run,
-    pub(super) batch_deadline: Instant,
     pub(super) batch_length: usize,
 }
 
@@ -69,34 +97,36 @@ pub(super) struct Discovery<'a> {
     /// Total size of their values in the home slot.
     home_bytes: usize,
     reruns: RerunBudget,
-    /// Set once the reruns have exceeded their budget. Slots that are locked one at a time earn no extra time.
-    waiting_deadline: Option<Instant>,
-    /// Whether a waiting run has preceded the latest run.
+    time: DiscoveryTime,
+    /// Whether a complete waiting run has preceded the latest run.
     has_waited: bool,
 }
 
 impl<'a> Discovery<'a> {
-    pub(super) fn new(transactions: &'a Transactions, request: &QueuedTransaction) -> Self {
+    pub(super) fn new(transactions: &'a Transactions, home: u16, request: &mut QueuedTransaction) -> Self {
+        let started = Instant::now();
+        let margin = transactions.quorum.limits.request_timeout / 10;
+        let earliest_deadline = transactions.busy_until(home).map_or(request.deadline, |timeout| timeout - margin);
         Self {
             transactions,
-            started: Instant::now(),
+            started,
             key_count: request.keys.len(),
             home_bytes: request.home_bytes,
             reruns: RerunBudget::default(),
-            waiting_deadline: None,
+            time: *request.discovery.time.get_or_insert(DiscoveryTime { started, earliest_deadline }),
             has_waited: false,
         }
     }
 
-    /// Reads the keys that a run has lacked. If reruns have become too costly, also reads all keys that the next run will need.
+    /// Reads the keys that a run has lacked. If reruns have become too costly, also reads those of a waiting run.
     pub(super) async fn prepare_rerun(
         &mut self,
         execution: &mut Execution<'_, '_, '_>,
         request: &mut QueuedTransaction,
         missing: Vec<Bytes>,
     ) -> Result<(), DiscoveryError> {
-        request.divergences += u32::from(std::mem::take(&mut self.has_waited));
-        if request.divergences > DIVERGENCES_MAX {
+        request.discovery.divergences += u32::from(std::mem::take(&mut self.has_waited));
+        if request.discovery.divergences > DIVERGENCES_MAX {
             return Err(execution.give_up(keys_keep_changing()));
         }
         let may_rerun = self.reruns.try_spend(self.key_count, &missing);
@@ -105,8 +135,7 @@ impl<'a> Discovery<'a> {
             return Ok(());
         }
         execution.require_own_batch(request)?;
-        let time_max = self.transactions.quorum.limits.request_timeout * 4 / 5;
-        self.waiting_deadline.get_or_insert(self.started + time_max + extra_timeout(execution.locks.len()));
+        self.check_waiting_deadline(execution, request)?;
         self.read_for_waiting_run(execution, request).await
     }
 
@@ -127,10 +156,21 @@ impl<'a> Discovery<'a> {
         let Some(mut waiting_run) = self.transactions.programs.start_waiting_run(program, snapshot) else {
             return Ok(());
         };
-        while let Some(missing) = waiting_run.resume().await {
+        let mut keys_left = self.key_count.max(WAITING_KEYS_MIN);
+        while keys_left > 0 {
+            let Some(missing) = waiting_run.resume().await else {
+                self.has_waited = true;
+                return Ok(());
+            };
+            self.check_waiting_deadline(execution, request)?;
+            let is_home_read = missing.iter().all(|key| slot(key) == execution.locks.home());
+            keys_left = keys_left.saturating_sub(if is_home_read { missing.len() } else { KEYS_PER_ROUND_TRIP });
+            let slots_before = request.other_slots.len();
             self.read(execution, request, missing).await?;
+            request.discovery.waited_slots += request.other_slots.len() - slots_before;
         }
-        self.has_waited = true;
+        waiting_run.stop().await;
+        self.reruns.exhaust(self.key_count);
         Ok(())
     }
 
@@ -142,7 +182,7 @@ impl<'a> Discovery<'a> {
         mut missing: Vec<Bytes>,
     ) -> Result<(), DiscoveryError> {
         let home = execution.locks.home();
-        self.check_deadline(execution)?;
+        self.check_deadline(execution, request)?;
         check_pages(execution.run, &missing)?;
         missing.iter().take(1).try_for_each(|key| self.transactions.quorum.limits.check_key(key))?;
         self.drop_costly_guesses(home, request, &mut missing).await;
@@ -169,15 +209,41 @@ impl<'a> Discovery<'a> {
         Ok(())
     }
 
-    fn check_deadline(&self, execution: &Execution<'_, '_, '_>) -> Result<(), DiscoveryError> {
-        let timeout = self.transactions.quorum.limits.request_timeout;
-        let now = Instant::now();
-        if self.waiting_deadline.is_some_and(|deadline| now >= deadline) {
-            return Err(execution.give_up(too_many_dependent_reads()));
+    fn check_deadline(
+        &self,
+        execution: &Execution<'_, '_, '_>,
+        request: &QueuedTransaction,
+    ) -> Result<(), DiscoveryError> {
+        if Instant::now() < self.deadline(request, request.other_slots.len()) {
+            return Ok(());
         }
-        // Leave time for the transactions that have arrived just after this one.
-        let deadline = (execution.batch_deadline - timeout / 5).max(execution.locks.deadline());
-        if now < deadline { Ok(()) } else { Err(execution.give_up(reads_too_slow(timeout))) }
+        Err(self.time_out(execution, reads_too_slow(self.transactions.quorum.limits.request_timeout)))
+    }
+
+    /// Waiting ends earlier, to leave time for the last run, and for the transactions that have arrived just after this one.
+    fn check_waiting_deadline(
+        &self,
+        execution: &Execution<'_, '_, '_>,
+        request: &QueuedTransaction,
+    ) -> Result<(), DiscoveryError> {
+        let slots = request.other_slots.len().saturating_sub(request.discovery.waited_slots);
+        if Instant::now() < self.deadline(request, slots) - self.transactions.quorum.limits.request_timeout / 10 {
+            return Ok(());
+        }
+        Err(self.time_out(execution, too_many_dependent_reads()))
+    }
+
+    /// Returns a time shortly before the client's timeout, given the number of slots that earn extra time.
+    fn deadline(&self, request: &QueuedTransaction, slots: usize) -> Instant {
+        // Only a batch with so many slots extends the timeouts of its clients.
+        let extra_time = if slots > OTHER_SLOTS_MAX { extra_timeout(slots) } else { Duration::ZERO };
+        self.time.earliest_deadline.max(request.deadline + extra_time)
+    }
+
+    /// Fails a transaction with `error`, unless it has lost part of its time in the queue. A retry may then succeed.
+    fn time_out(&self, execution: &Execution<'_, '_, '_>, error: RequestError) -> DiscoveryError {
+        let was_queued = self.time.started.elapsed() < self.transactions.quorum.limits.request_timeout * 7 / 10;
+        execution.give_up(if was_queued { slot_is_busy() } else { error })
     }
 
     /// Removes the speculative keys in slots where an earlier read has failed, and those that would exceed a limit.
@@ -260,7 +326,7 @@ fn check_pages(run: &Run, missing: &[Bytes]) -> Result<(), DiscoveryError> {
 fn keys_keep_changing() -> RequestError {
     RequestError::Invalid(String::from(
         "the script accesses different keys each time it runs. Nothing was written. Do not derive the names of keys \
-         from TIME or os.clock; pass them in KEYS",
+         from TIME, os.clock or generated stream IDs; pass them in KEYS. A common hash tag may also help",
     ))
 }
 

@@ -343,6 +343,10 @@ fn too_many_keys() -> RequestError {
     ))
 }
 
+fn slot_is_busy() -> RequestError {
+    RequestError::Overloaded("the hash slot is busy with other transactions")
+}
+
 /// Returns the error for a transaction that may have committed.
 fn uncertain(reason: impl Display) -> RequestError {
     RequestError::Uncertain(format!("{reason}; the transaction may have been committed"))

@@ -4,12 +4,13 @@
 //! take effect only if the home slot commits.
 
 use super::batch::{BATCH_BYTES_MAX, Batch};
+use super::discovery::DiscoveryHistory;
 use super::error::{BallotError, Blocked};
 use super::home::Locks;
 use super::lock::SlotLock;
 use super::placement::SlotPlacement;
 use super::request::{OTHER_SLOTS_MAX, QueuedTransaction};
-use super::{Transaction, Transactions, back_off, extra_timeout, unavailable, uncertain};
+use super::{Transaction, Transactions, back_off, extra_timeout, slot_is_busy, unavailable, uncertain};
 use crate::quorum::attempt::{AttemptError, RETRY_DELAY};
 use annulus_store::{RequestError, read_set_too_large};
 use bytes::Bytes;
@@ -97,24 +98,25 @@ impl Transactions {
         let for_sender = |until: Instant| sender_deadline.map_or(until, |deadline| deadline.min(until));
         let mut reply = pin!(self.enqueue(ticket, keys, transaction));
         // A transaction that is still queued shortly before its timeout is withdrawn, so that its client learns that nothing was written.
-        let margin = (for_sender(deadline) - arrived) / 20;
-        let mut queued_until = Some(for_sender(deadline));
+        // The margin also covers a late timer or a slow commit, because a large batch keeps the nodes busy.
+        let margin = (for_sender(deadline) - arrived) / 10;
+        let latest_start = |timeout: Instant| for_sender(timeout) - margin;
+        let mut queued_until = Some(latest_start(deadline));
         while let Some(until) = queued_until {
-            if let Ok(reply) = timeout_at(until - margin, &mut reply).await {
+            if let Ok(reply) = timeout_at(until, &mut reply).await {
                 return reply;
             }
-            queued_until = self.slot(home).queue.lock().busy_until.map(for_sender).filter(|later| *later > until);
+            queued_until = self.busy_until(home).map(latest_start).filter(|later| *later > until);
         }
         if self.slot(home).queue.lock().withdraw(ticket) {
             // A request that has arrived after its deadline says nothing about the load.
-            let busy = RequestError::Overloaded("the hash slot is busy with other transactions");
-            return Err(if for_sender(deadline) <= arrived { AttemptError::Retry } else { busy.into() });
+            return Err(if for_sender(deadline) <= arrived { AttemptError::Retry } else { slot_is_busy().into() });
         }
         loop {
             if let Ok(reply) = timeout_at(deadline, &mut reply).await {
                 return reply;
             }
-            let extended = self.slot(home).queue.lock().busy_until.filter(|busy_until| *busy_until > deadline);
+            let extended = self.busy_until(home).filter(|busy_until| *busy_until > deadline);
             // An `uncertain` error tells the client that the transaction may have committed.
             deadline = extended.ok_or_else(|| uncertain(RequestError::TimedOut(time_limit)))?;
         }
@@ -125,6 +127,11 @@ impl Transactions {
     pub(super) fn extend_timeouts(&self, slot: u16, deadline: Instant) {
         let mut queue = self.slot(slot).queue.lock();
         queue.busy_until = queue.busy_until.max(Some(deadline + self.quorum.limits.request_timeout / 10));
+    }
+
+    /// Returns the time to which the timeouts of a slot's transactions have been extended.
+    pub(super) fn busy_until(&self, slot: u16) -> Option<Instant> {
+        self.slot(slot).queue.lock().busy_until
     }
 
     async fn enqueue(
@@ -156,7 +163,7 @@ impl Transactions {
             deadline,
             retries: 0,
             large_read_time: Duration::ZERO,
-            divergences: 0,
+            discovery: DiscoveryHistory::default(),
             needs_own_batch: false,
             reply_tx,
             // Delays the garbage collection of tombstones. After a lost ballot, the leader needs them to find out whether the

@@ -3,6 +3,7 @@
 //! A batch that needs keys outside the home slot must lock their slots, the *other slots*.
 
 use super::Transaction;
+use super::discovery::DiscoveryHistory;
 use crate::quorum::attempt::AttemptError;
 use crate::replica::OperationGuard;
 use annulus_store::{RequestError, reads_too_slow};
@@ -46,8 +47,7 @@ pub(super) struct QueuedTransaction {
     pub(super) retries: u32,
     /// How long it has executed in attempts that read much data from other slots.
     pub(super) large_read_time: Duration,
-    /// Number of times that it has needed new keys although a waiting run had just read all its keys.
-    pub(super) divergences: u32,
+    pub(super) discovery: DiscoveryHistory,
     /// Whether it gets its own batch, because it takes long to discover its keys, or was in a batch that read too many bytes.
     pub(super) needs_own_batch: bool,
     pub(super) reply_tx: oneshot::Sender<Reply>,

@@ -1,5 +1,5 @@
-//! A *waiting run* of a program pauses whenever it lacks keys, until the leader has read them. It therefore finds all keys of the
-//! program in one pass. It has a thread of its own, because a Lua script cannot be suspended at every call.
+//! A *waiting run* of a program pauses whenever it lacks keys, until the leader has read them. It therefore finds dependent keys
+//! in one pass. It has a thread of its own, because a Lua script cannot be suspended at every call.
 //!
 //! Its result is discarded, because its clock and timestamps date from before the reads. An ordinary run follows it.
 
@@ -14,7 +14,8 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc};
 /// A program on its thread. Once this is dropped, the program no longer waits, and ends like any run that lacks keys.
 pub(super) struct WaitingRun {
     requests: mpsc::Receiver<Vec<Bytes>>,
-    resume_tx: mpsc::Sender<()>,
+    /// `None` once the program must not wait any more.
+    resume_tx: Option<mpsc::Sender<()>>,
     is_paused: bool,
     clock: RuntimeClock,
 }
@@ -53,14 +54,24 @@ impl WaitingRun {
             // Dropping the snapshot reports the end, and the next run may then need the permit.
             drop(permit);
         })?;
-        Ok(Self { requests, resume_tx, is_paused: false, clock })
+        Ok(Self { requests, resume_tx: Some(resume_tx), is_paused: false, clock })
     }
 
     /// Lets the program continue. Returns the next keys that it lacks, or `None` when it has ended.
     pub(super) async fn resume(&mut self) -> Option<Vec<Bytes>> {
         if std::mem::replace(&mut self.is_paused, true) {
-            self.resume_tx.try_send(()).ok()?;
+            self.resume_tx.as_ref()?.try_send(()).ok()?;
         }
+        self.next_request().await
+    }
+
+    /// Lets the program end without further keys. Waits for that, because it shares the objects with the next run.
+    pub(super) async fn stop(mut self) {
+        self.resume_tx = None;
+        while self.next_request().await.is_some() {}
+    }
+
+    async fn next_request(&mut self) -> Option<Vec<Bytes>> {
         match self.clock {
             RuntimeClock::Real => self.requests.recv().await,
             RuntimeClock::Simulated => self.block_until_request(),
@@ -83,8 +94,9 @@ impl Objects for AwaitedObjects {
     }
 
     fn wait_for(&self, keys: &[Bytes]) -> bool {
-        let is_requested = !self.requests_tx.is_closed() && self.requests_tx.try_send(keys.to_vec()).is_ok();
-        is_requested && self.resumed.lock().blocking_recv().is_some()
+        let mut resumed = self.resumed.lock();
+        let is_requested = !resumed.is_closed() && self.requests_tx.try_send(keys.to_vec()).is_ok();
+        is_requested && resumed.blocking_recv().is_some()
     }
 
     fn release_pages(&self) -> bool {
