@@ -195,7 +195,7 @@ async fn failed_script_says_whether_it_has_written() {
         (format!("{write} redis.call('lpush', 'counter', 1)"), true, true),
         (format!("{write} redis.call('set', 'k', string.rep('x', 20001))"), true, true),
         // Outside a script, the error of this command says that nothing was written.
-        (format!("{write} redis.call('xgroup', 'create', 's', string.rep('x', 2^22), 0, 'mkstream')"), true, true),
+        (format!("{write} redis.call('xgroup', 'create', 's', string.rep('x', 2^23), 0, 'mkstream')"), true, true),
         (String::from("redis.call('get', 'counter') redis.call('del', 'missing') error('failed')"), false, false),
         // The failed command's own writes are undone.
         (String::from("redis.call('mset', 'counter', 0, 'k', string.rep('x', 20001))"), false, false),
