@@ -173,8 +173,8 @@ async fn script_that_has_waited_in_the_queue_ends_before_its_client_times_out() 
     let mut scripts = Vec::new();
     for _ in 0..2 {
         let mut client = ring.client(0).await;
-        // With a key in another slot, each read in the home slot takes a round trip.
-        let eval = cmd("EVAL").arg(FOLLOW_LIST).arg(2).arg(&["{0}", "{other}"]).arg(key(0, 1)).clone();
+        // The list is in the home slot. With a key in another slot, each read of the list takes a round trip.
+        let eval = cmd("EVAL").arg(FOLLOW_LIST).arg(2).arg(&["{0}", "{a}"]).arg(key(0, 1)).clone();
         scripts.push(tokio::spawn(async move { eval.exec_async(&mut client).await.unwrap_err() }));
         sleep(Duration::from_secs(1)).await;
     }
