@@ -94,7 +94,7 @@ pub(crate) async fn lrange(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
     let mut list = open(store, &arguments[1]).await?;
     let (mut indexes, mut reply) = (resolve_range(start, stop, list.len()), LongReply::new(store));
     while let Some(part) = reply.next_part(&mut indexes, /* backwards */ false) {
-        reply.push(values_reply(list.entries(LIST_TREE, part).await?))?;
+        reply.push_read(list.entries(LIST_TREE, part).await.map(values_reply))?;
     }
     reply.finish(values_reply(list.entries(LIST_TREE, indexes).await?))
 }

@@ -22,13 +22,25 @@ pub(super) struct LongReply<'a> {
     /// The room for the header and the elements of all parts so far, or empty.
     encoded: Vec<u8>,
     length: u64,
+    is_program: bool,
+    /// Whether a part could not be read, because the program lacks its pages.
+    lacks_pages: bool,
 }
 
 impl<'a> LongReply<'a> {
     pub(super) fn new(store: &Store<'a>) -> Self {
         let (protocol, bytes_max) = (store.scope.protocol, store.limits().connection_reply_bytes_max);
         let may_divide = store.scope.recipient == Recipient::Client;
-        Self { store: store.inner, protocol, bytes_max, may_divide, encoded: Vec::new(), length: 0 }
+        Self {
+            store: store.inner,
+            protocol,
+            bytes_max,
+            may_divide,
+            encoded: Vec::new(),
+            length: 0,
+            is_program: store.is_program(),
+            lacks_pages: false,
+        }
     }
 
     /// Removes and returns the indexes of the next part, unless that is the last. With `backwards`, they are the highest.
@@ -43,6 +55,19 @@ impl<'a> LongReply<'a> {
             };
             part
         })
+    }
+
+    /// Adds the result of reading a part that is not the last.
+    ///
+    /// A program that lacks pages continues with the next parts, so that it requests their pages together. Otherwise it would run
+    /// again for each part, and encode all earlier parts each time.
+    pub(super) fn push_read(&mut self, part: Result<Reply, CommandError>) -> Result<(), CommandError> {
+        match part {
+            Err(CommandError::MissingPages) if self.is_program => self.lacks_pages = true,
+            Ok(_) if self.lacks_pages => self.store.release_pages(),
+            part => _ = self.push(part?)?,
+        }
+        Ok(())
     }
 
     /// Adds a part that is not the last. Returns the byte that denotes its type.
@@ -70,6 +95,9 @@ impl<'a> LongReply<'a> {
 
     /// Adds the last part, and returns the whole reply.
     pub(super) fn finish(mut self, last: Reply) -> Result<Reply, CommandError> {
+        if self.lacks_pages {
+            return Err(CommandError::MissingPages);
+        }
         if self.encoded.is_empty() {
             return Ok(last);
         }

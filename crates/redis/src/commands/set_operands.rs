@@ -15,8 +15,10 @@ use std::ops::Range;
 
 /// The score of each member of a plain set.
 const PLAIN_SCORE: f64 = 1.0;
-/// [`intersection_size`] examines this many times more members in each step.
-const STEP_GROWTH: u64 = 4;
+/// [`intersection_size`] examines at least this many members in its first step.
+const FIRST_STEP_MIN: u64 = 32;
+/// It examines this many times more members in each further step. Steps must be few, because each makes a program run again.
+const STEP_GROWTH: u64 = 128;
 
 /// A set operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -95,7 +97,7 @@ pub(super) async fn intersection_size(
     let mut smallest = smallest.open(store).await?;
     let mut examined = 0;
     let mut count = 0;
-    let mut step = limit;
+    let mut step = limit.max(FIRST_STEP_MIN);
     while examined < smallest.len() && count < limit {
         let mut common = smallest.first_names(examined..examined.saturating_add(step)).await?;
         examined += common.len() as u64;

@@ -46,7 +46,7 @@ pub(crate) async fn smembers(store: &Store<'_>, key: &Bytes) -> Result<Reply, Co
         |entries: Vec<Entry>| Reply::Set(entries.iter().map(|entry| Reply::Bulk(name_of(&entry.key))).collect());
     let mut indexes = 0..set.len();
     while let Some(part) = reply.next_part(&mut indexes, /* backwards */ false) {
-        reply.push(build(set.entries(MEMBERS_TREE, part).await?))?;
+        reply.push_read(set.entries(MEMBERS_TREE, part).await.map(build))?;
     }
     reply.finish(build(set.entries(MEMBERS_TREE, indexes).await?))
 }

@@ -305,7 +305,9 @@ pub(crate) async fn zrange(
     let (mut ranks, mut reply) =
         (query.rank_range(&mut set, &arguments[2], &arguments[3]).await?, LongReply::new(store));
     while let Some(part) = reply.next_part(&mut ranks, query.reverse) {
-        reply.push(members_reply(query.select(&mut set, part).await?, query.with_scores))?;
+        reply.push_read(
+            query.select(&mut set, part).await.map(|members| members_reply(members, query.with_scores)),
+        )?;
     }
     reply.finish(members_reply(query.select(&mut set, ranks).await?, query.with_scores))
 }

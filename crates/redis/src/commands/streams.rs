@@ -135,7 +135,7 @@ pub(crate) async fn xrange(store: &Store<'_>, arguments: &[Bytes], reverse: bool
     };
     let mut reply = LongReply::new(store);
     while let Some(part) = reply.next_part(&mut indexes, reverse) {
-        reply.push(build(stream.entries(part).await?))?;
+        reply.push_read(stream.entries(part).await.map(build))?;
     }
     reply.finish(build(stream.entries(indexes).await?))
 }

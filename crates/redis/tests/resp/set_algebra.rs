@@ -1,4 +1,4 @@
-//! Set operations on collections with many pages. The store supplies a page only after a run of the program has requested it, as a
+//! Set operations and long replies on collections with many pages. The store supplies a page only after a run of the program has requested it, as a
 //! leader does for the pages of other hash slots.
 
 use crate::long_replies::{fill, query};
@@ -38,6 +38,29 @@ async fn set_operation_across_slots_requests_its_pages_together() {
             assert_eq!(query(&mut client, &line).await, Ok(expected), "{line}");
             costs.push((format!("{line:.30}"), server.store.program_runs.load(SeqCst)));
         }
+    }
+    println!("{costs:?}");
+    assert!(costs.iter().all(|(_, runs)| *runs <= RUNS_MAX), "{costs:?}");
+}
+
+#[tokio::test]
+#[ignore = "slow: make unit-system"]
+async fn read_in_several_steps_requests_its_pages_together() {
+    let server = serve(MemoryStore::new(Limits::default())).await;
+    let mut client = open_connection(&redis::Client::open(format!("redis://{}", server.address)).unwrap()).await;
+    fill(&mut client, "RPUSH list", "#", 0..200_000).await;
+    fill(&mut client, "SADD set", "#", 0..100_000).await;
+    fill(&mut client, "SADD disjoint", "#", 100_000..200_000).await;
+    let mut costs = Vec::new();
+    for line in ["LRANGE list 0 -1", "SMEMBERS set", "SINTERCARD 2 set disjoint LIMIT 1"] {
+        let mut transaction = redis::pipe();
+        transaction
+            .atomic()
+            .incr("counter", 1)
+            .add_command(redis::Cmd::new().arg(Vec::from_iter(line.split(' '))).clone());
+        server.store.program_runs.store(0, SeqCst);
+        transaction.exec_async(&mut client).await.unwrap();
+        costs.push((line, server.store.program_runs.load(SeqCst)));
     }
     println!("{costs:?}");
     assert!(costs.iter().all(|(_, runs)| *runs <= RUNS_MAX), "{costs:?}");
