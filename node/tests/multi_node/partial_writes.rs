@@ -170,7 +170,7 @@ async fn failed_exec_says_whether_it_has_written() {
         let ring = start().await;
         fill_disks(&ring, &full).await;
         // `DBSIZE` divides the `EXEC`.
-        for first in ["PING", "DBSIZE"] {
+        for first in ["PING", "DBSIZE", "SCRIPT HELP", "CONFIG SET slowlog-max-len 5"] {
             let reply = exec_with_full_disk(&ring, &full, &command(first)).await;
             assert!(reply.contains("-DISKFULL") && !reply.contains(TOOK_EFFECT), "{first}: {reply}");
         }
@@ -179,6 +179,9 @@ async fn failed_exec_says_whether_it_has_written() {
         let is_loaded = run(&mut ring.client(0).await, "FUNCTION LIST").await.contains("loaded");
         assert!(reply.starts_with("-DISKFULL") && (reply.ends_with(TOOK_EFFECT) || !is_loaded), "{reply}");
         loads += usize::from(is_loaded);
+        let reply = exec_with_full_disk(&ring, &full, &command("CONFIG SET notify-keyspace-events Kg")).await;
+        let is_set = run(&mut ring.client(0).await, "CONFIG GET notify-keyspace-events").await.contains('g');
+        assert!(reply.starts_with("-DISKFULL") && (reply.ends_with(TOOK_EFFECT) || !is_set), "{reply}");
     }
     assert!(loads > 0);
 }

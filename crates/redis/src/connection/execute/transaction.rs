@@ -12,6 +12,7 @@ use super::run_without_blocking;
 use crate::catalogue::table::{Access, Id, Spec};
 use crate::config::CrossSlotTransactions;
 use crate::keyspace::read_majority;
+use crate::local_commands::config;
 use crate::protocol::error::{CommandError, ProgramFailure};
 use crate::protocol::reply::Reply;
 use crate::state::command::{Command, Transaction, Watch};
@@ -210,7 +211,16 @@ async fn run_or_divide(server: &Server, commands: &mut [Command]) -> Result<bool
 
 /// Whether a command that writes has succeeded.
 fn has_written(command: &Command) -> bool {
-    let writes = command.spec.access == Access::Write || command.spec.is_flush();
+    let has_subcommand = |names: &[&str]| {
+        let subcommand = command.arguments.get(1);
+        subcommand
+            .is_some_and(|subcommand| names.iter().any(|name| subcommand.eq_ignore_ascii_case(name.as_bytes())))
+    };
+    let writes = match command.spec.id {
+        Id::Script | Id::Function => has_subcommand(&["load", "delete", "restore", "flush"]),
+        Id::Config => has_subcommand(&["set"]) && config::is_cluster_wide(&command.arguments),
+        _ => command.spec.access == Access::Write || command.spec.is_flush(),
+    };
     writes && matches!(&command.outcome, Some(Ok(reply)) if !reply.is_error())
 }
 
