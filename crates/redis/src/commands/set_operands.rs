@@ -15,10 +15,8 @@ use std::ops::Range;
 
 /// The score of each member of a plain set.
 const PLAIN_SCORE: f64 = 1.0;
-/// [`intersection_size`] examines at least this many members in its first step.
-const FIRST_STEP_MIN: u64 = 32;
-/// It examines this many times more members in each further step. Steps must be few, because each makes a program run again.
-const STEP_GROWTH: u64 = 128;
+/// [`intersection_size`] first examines this multiple of its limit, and this many times more members in each further step.
+const STEP_GROWTH: u64 = 16;
 
 /// A set operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -97,7 +95,7 @@ pub(super) async fn intersection_size(
     let mut smallest = smallest.open(store).await?;
     let mut examined = 0;
     let mut count = 0;
-    let mut step = limit.max(FIRST_STEP_MIN);
+    let mut step = limit.saturating_mul(STEP_GROWTH);
     while examined < smallest.len() && count < limit {
         let mut common = smallest.first_names(examined..examined.saturating_add(step)).await?;
         examined += common.len() as u64;
@@ -109,7 +107,8 @@ pub(super) async fn intersection_size(
             common = found.into_iter().map(|(member, _)| member).collect();
         }
         count += common.len() as u64;
-        step = step.saturating_mul(STEP_GROWTH);
+        // Each step makes a program run again, so its second step covers all remaining members.
+        step = if store.is_program() { u64::MAX } else { step.saturating_mul(STEP_GROWTH) };
     }
     Ok(count.min(limit))
 }

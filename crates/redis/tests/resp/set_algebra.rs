@@ -52,7 +52,9 @@ async fn read_in_several_steps_requests_its_pages_together() {
     fill(&mut client, "SADD set", "#", 0..100_000).await;
     fill(&mut client, "SADD disjoint", "#", 100_000..200_000).await;
     let mut costs = Vec::new();
-    for line in ["LRANGE list 0 -1", "SMEMBERS set", "SINTERCARD 2 set disjoint LIMIT 1"] {
+    for line in
+        ["LRANGE list 0 -1", "SMEMBERS set", "SINTERCARD 2 set disjoint", "SINTERCARD 2 set disjoint LIMIT 1"]
+    {
         let mut transaction = redis::pipe();
         transaction
             .atomic()
@@ -63,7 +65,10 @@ async fn read_in_several_steps_requests_its_pages_together() {
         costs.push((line, server.store.program_runs.load(SeqCst)));
     }
     println!("{costs:?}");
+    let (_, limited_runs) = costs.pop().unwrap();
     assert!(costs.iter().all(|(_, runs)| *runs <= RUNS_MAX), "{costs:?}");
+    let (_, unlimited_runs) = costs.pop().unwrap();
+    assert!(limited_runs <= unlimited_runs + 4, "a limit that is not reached may add only one short step");
 }
 
 #[tokio::test]
