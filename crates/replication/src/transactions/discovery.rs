@@ -10,7 +10,7 @@
 use super::error::{BallotError, Blocked};
 use super::home::Locks;
 use super::leader::Leader;
-use super::request::{OTHER_SLOTS_MAX, QueuedTransaction};
+use super::request::{DiscoveryTime, OTHER_SLOTS_MAX, QueuedTransaction};
 use super::run::Run;
 use super::{Body, KEYS_MAX, Transactions, extra_timeout, slot_is_busy, too_many_keys};
 use annulus_store::{PageKey, READ_SET_BYTES_MAX, RequestError, Snapshot, read_set_too_large, reads_too_slow};
@@ -52,25 +52,6 @@ impl RerunBudget {
     fn exhaust(&mut self, known_keys: usize) {
         self.repeated_keys = known_keys * RERUNS_PER_KEY_MAX;
     }
-}
-
-/// What a transaction retains across its attempts, so that a retry does not renew its limits.
-#[derive(Default)]
-pub(super) struct DiscoveryHistory {
-    time: Option<DiscoveryTime>,
-    /// Number of slots that waiting runs have added to the transaction. They earn no time for further waiting.
-    waited_slots: usize,
-    /// Number of times that it has needed new keys although a waiting run had just read all its keys.
-    divergences: u32,
-}
-
-/// The time that a transaction has for discovery.
-#[derive(Clone, Copy)]
-struct DiscoveryTime {
-    /// When the transaction first lacked keys.
-    started: Instant,
-    /// Its deadline is at least this, because waiting behind a large batch has extended its timeout.
-    earliest_deadline: Instant,
 }
 
 /// Why a transaction cannot discover more keys.

@@ -4,12 +4,11 @@
 //! take effect only if the home slot commits.
 
 use super::batch::{BATCH_BYTES_MAX, Batch};
-use super::discovery::DiscoveryHistory;
 use super::error::{BallotError, Blocked};
 use super::home::Locks;
 use super::lock::SlotLock;
 use super::placement::SlotPlacement;
-use super::request::{OTHER_SLOTS_MAX, QueuedTransaction};
+use super::request::{DiscoveryHistory, OTHER_SLOTS_MAX, QueuedTransaction};
 use super::{Transaction, Transactions, back_off, extra_timeout, slot_is_busy, unavailable, uncertain};
 use crate::quorum::attempt::{AttemptError, RETRY_DELAY};
 use annulus_store::{RequestError, read_set_too_large};

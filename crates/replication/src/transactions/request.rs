@@ -3,7 +3,6 @@
 //! A batch that needs keys outside the home slot must lock their slots, the *other slots*.
 
 use super::Transaction;
-use super::discovery::DiscoveryHistory;
 use crate::quorum::attempt::AttemptError;
 use crate::replica::OperationGuard;
 use annulus_store::{RequestError, reads_too_slow};
@@ -54,6 +53,25 @@ pub(super) struct QueuedTransaction {
     /// Delays the garbage collection of tombstones and version vector entries. If another leader preempts this one, this
     /// leader needs them to find out whether the transaction committed.
     pub(super) _operation: OperationGuard,
+}
+
+/// What a transaction retains across its attempts, so that a retry does not renew its limits.
+#[derive(Default)]
+pub(super) struct DiscoveryHistory {
+    pub(super) time: Option<DiscoveryTime>,
+    /// Number of slots that waiting runs have added to the transaction. They earn no time for further waiting.
+    pub(super) waited_slots: usize,
+    /// Number of times that it has needed new keys although a waiting run had just read all its keys.
+    pub(super) divergences: u32,
+}
+
+/// The time that a transaction has for discovery.
+#[derive(Clone, Copy)]
+pub(super) struct DiscoveryTime {
+    /// When the transaction first lacked keys.
+    pub(super) started: Instant,
+    /// Its deadline is at least this, because waiting behind a large batch has extended its timeout.
+    pub(super) earliest_deadline: Instant,
 }
 
 impl QueuedTransaction {
