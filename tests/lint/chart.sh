@@ -33,6 +33,14 @@ helm template annulus charts/annulus --api-versions admissionregistration.k8s.io
   --set registry=example.com:5000/team/ >"$work/registry.yaml"
 [[ $(grep -cE '"example.com:5000/team/annulus-(node|operator):' "$work/registry.yaml") == 4 ]]
 if grep -n ghcr.io "$work/registry.yaml"; then exit 1; fi
+# Flux appends `+DIGEST` to the version of a chart from an OCI repository. Labels must stay valid with any version. The second is
+# truncated just after a dot.
+long=0.11.0-$(printf 'a%.0s' {1..47}).bbbbbbb.c
+for version in 0.11.0+0123456789ab "$long"; do
+  command helm package charts/annulus --version "$version" --app-version "$version" --destination "$work" >/dev/null
+  helm template annulus "$work/annulus-$version.tgz" | grep -E '^ *(helm.sh/chart|app.kubernetes.io/version):' >"$work/labels"
+  if grep -vE ': "?[[:alnum:]]([[:alnum:]_.-]{0,61}[[:alnum:]])?"?$' "$work/labels"; then exit 1; fi
+done
 unpacked=${XDG_CACHE_HOME:-$HOME/.cache}/annulus/promtool
 promtool=$(command -v promtool || echo "$unpacked/usr/bin/promtool")
 if [[ ! -x $promtool ]]; then

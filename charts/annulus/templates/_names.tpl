@@ -29,11 +29,16 @@ app.kubernetes.io/name: annulus-operator
 app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{- end -}}
 
+{{- /* A version as a quoted label value. A version may be too long, or contain "+": Flux appends +DIGEST to that of a chart. */ -}}
+{{- define "annulus.versionLabel" -}}
+{{- . | replace "+" "_" | trunc 63 | trimAll "-_." | quote -}}
+{{- end -}}
+
 {{- define "annulus.labels" -}}
 {{ include "annulus.selector" . }}
-app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
+app.kubernetes.io/version: {{ include "annulus.versionLabel" .Chart.AppVersion }}
 app.kubernetes.io/managed-by: {{ .Release.Service }}
-helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version }}
+helm.sh/chart: {{ include "annulus.versionLabel" (printf "%s-%s" .Chart.Name .Chart.Version) }}
 {{- end -}}
 
 {{- /* The namespaces to look after, as JSON; none: all. `watchNamespace` is what earlier releases had for one. */ -}}
