@@ -17,9 +17,12 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
 use kube::api::ListParams;
 use kube::{Api, Client, ResourceExt};
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-const DEFAULT_CLASS_ANNOTATION: &str = "storageclass.kubernetes.io/is-default-class";
+/// Kubernetes accepts either annotation.
+const DEFAULT_CLASS_ANNOTATIONS: [&str; 2] =
+    ["storageclass.kubernetes.io/is-default-class", "storageclass.beta.kubernetes.io/is-default-class"];
 
 /// Completes `observed.migration`, and returns the next `status.storage`, and what the next check must prove.
 pub(super) async fn observe(
@@ -277,14 +280,19 @@ struct TargetClass {
 }
 
 impl TargetClass {
-    /// If the spec names no class, Kubernetes uses the newest default class.
+    /// If the spec names no class, Kubernetes uses the newest default class. Among equally new ones, it uses the first by name.
     fn of(cluster: &KeyValueCluster, classes: Vec<StorageClass>) -> Self {
         let named = cluster.spec.storage.storage_class_name.as_ref();
         let is_target = |class: &StorageClass| match named {
             Some(name) => class.name_any() == *name,
-            None => class.annotations().get(DEFAULT_CLASS_ANNOTATION).is_some_and(|value| value == "true"),
+            None => is_default(class),
         };
-        let object = classes.into_iter().filter(is_target).max_by_key(ResourceExt::creation_timestamp);
+        let precedence = |class: &StorageClass| (class.creation_timestamp(), Reverse(class.name_any()));
+        let object = classes.into_iter().filter(is_target).max_by_key(precedence);
         Self { name: named.cloned().or(object.as_ref().map(ResourceExt::name_any)).unwrap_or_default(), object }
     }
+}
+
+fn is_default(class: &StorageClass) -> bool {
+    DEFAULT_CLASS_ANNOTATIONS.iter().any(|key| class.annotations().get(*key).is_some_and(|value| value == "true"))
 }

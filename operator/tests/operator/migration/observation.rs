@@ -127,6 +127,27 @@ async fn reverted_edit_ends_the_change_and_its_check() {
 }
 
 #[tokio::test]
+async fn default_class_is_the_one_that_kubernetes_chooses() {
+    let class = |name: &str, group: &str, year: u32| {
+        let annotations = json!({format!("{group}/is-default-class"): "true"});
+        let created_at = format!("{year}-01-01T00:00:00Z");
+        json!({"metadata": {"name": name, "annotations": annotations, "creationTimestamp": created_at}, "provisioner": "csi"})
+    };
+    let (stable, beta) = ("storageclass.kubernetes.io", "storageclass.beta.kubernetes.io");
+    for (classes, expected) in [
+        (json!([class("a", beta, 2020)]), "a"),
+        (json!([class("a", stable, 2020), class("b", beta, 2021)]), "b"),
+        (json!([class("a", stable, 2020), class("b", stable, 2020)]), "a"),
+    ] {
+        let mut fixture = Fixture::new(&json!({"storageClassName": "fast"}), ["fast", "10Gi", "10Gi"]);
+        fixture.server.insert("/apis/storage.k8s.io/v1/storageclasses", list(classes));
+        let migration = fixture.edit(json!({})).await.observed.migration;
+        assert_eq!(migration.check, VolumeCheck::NotStarted);
+        assert_eq!(migration.outdated[&0], format!("its storage class is not {expected:?}"));
+    }
+}
+
+#[tokio::test]
 async fn class_without_a_provisioner_needs_an_available_volume() {
     let mut fixture = Fixture::new(&json!({}), ["slow", "10Gi", "10Gi"]);
     fixture.edit(json!({"storageClassName": "manual"})).await;
