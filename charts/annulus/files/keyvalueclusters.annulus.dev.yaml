@@ -3616,8 +3616,8 @@ spec:
                     type: string
                   loadBalancerSourceRanges:
                     description: |-
-                      Client address ranges that the load balancer accepts, such as `203.0.113.0/24`. An empty list accepts none. Default: all
-                      addresses.
+                      Client address ranges that the load balancer accepts, such as `203.0.113.0/24`. An empty list accepts none, and a list of
+                      only IPv4 or only IPv6 ranges accepts no client of the other family. Default: all addresses.
                     items:
                       type: string
                     maxItems: 100

@@ -179,6 +179,16 @@ impl DesiredObjects {
         }
     }
 
+    /// Makes the source ranges of the client Service restrict all of its `ip_families`, which the API server has chosen.
+    pub fn restrict_ip_families(&mut self, ip_families: &[String]) {
+        let mut service = self.client_service.clone();
+        services::close_omitted_families(&mut service, ip_families);
+        if service != self.client_service {
+            self.client_service = service;
+            set_fingerprint(&mut self.client_service);
+        }
+    }
+
     /// Returns the desired spec of an object, or `None` for kinds that are not checked for manual edits.
     #[must_use]
     pub fn spec_of(&self, kind: &str, name: &str) -> Option<Value> {

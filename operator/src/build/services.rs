@@ -38,8 +38,10 @@ pub fn nodes_service(cluster: &KeyValueCluster) -> Service {
     }
 }
 
-/// An address range from which no client can connect.
-const NO_SOURCE_RANGE: &str = "255.255.255.255/32";
+/// An IPv4 range from which no client can connect: the broadcast address.
+const NO_IPV4_SOURCE: &str = "255.255.255.255/32";
+/// An IPv6 range from which no client can connect: an address in the discard prefix of RFC 6666.
+const NO_IPV6_SOURCE: &str = "100::/128";
 
 /// A label that no pod has. Adding it to the Service's selector blocks clients.
 const BLOCK_CLIENTS_LABEL: &str = "annulus.dev/opens-after-restore";
@@ -137,13 +139,28 @@ pub fn client_service(cluster: &KeyValueCluster) -> Service {
         spec.load_balancer_class = load_balancer_class.clone();
         spec.load_balancer_source_ranges = match load_balancer_source_ranges.as_deref() {
             // In a Service, an empty list would accept all addresses.
-            Some([]) => (*type_ == ServiceType::LoadBalancer).then(|| vec![NO_SOURCE_RANGE.to_owned()]),
+            Some([]) => (*type_ == ServiceType::LoadBalancer).then(|| vec![NO_IPV4_SOURCE.to_owned()]),
             _ => load_balancer_source_ranges.clone(),
         };
         spec.external_traffic_policy = external_traffic_policy.map(|policy| format!("{policy:?}"));
         service.metadata.annotations = (!annotations.is_empty()).then(|| annotations.clone());
     }
     service
+}
+
+/// Adds a range without clients for each of the `ip_families` that the Service's source ranges omit. kube-proxy would admit every client
+/// of such a family. Other families get no range, because some load balancers reject a range of a family that they lack.
+pub(super) fn close_omitted_families(service: &mut Service, ip_families: &[String]) {
+    let Some(ranges) = service.spec.as_mut().and_then(|spec| spec.load_balancer_source_ranges.as_mut()) else {
+        return;
+    };
+    let is_ipv6 = |range: &str| range.contains(':');
+    for family in ip_families {
+        let no_source = if family == "IPv6" { NO_IPV6_SOURCE } else { NO_IPV4_SOURCE };
+        if !ranges.iter().any(|range| is_ipv6(range) == is_ipv6(no_source)) {
+            ranges.push(no_source.to_owned());
+        }
+    }
 }
 
 /// Returns a node's `host:port`, using its DNS name, which is stable across restarts.

@@ -145,6 +145,7 @@ fn build_and_plan(
     nodes: Option<&NodeClient>,
 ) -> (DesiredObjects, Plan, Option<SpecError>) {
     let mut objects = build::build(cluster, &operator.defaults, snapshot.claim_size().as_ref());
+    objects.restrict_ip_families(&snapshot.stable.ip_families);
     // The next evictions depend on the plan, so the current ones do not count as a difference.
     objects.pod_disruption_budget = build::pod_disruption_budget(cluster, &snapshot.observed.evictions);
     let pods_error = compare_objects(operator, cluster, snapshot, &mut objects, desired);

@@ -24,8 +24,8 @@ pub struct ClientService {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 253))]
     pub load_balancer_class: Option<String>,
-    /// Client address ranges that the load balancer accepts, such as `203.0.113.0/24`. An empty list accepts none. Default: all
-    /// addresses.
+    /// Client address ranges that the load balancer accepts, such as `203.0.113.0/24`. An empty list accepts none, and a list of
+    /// only IPv4 or only IPv6 ranges accepts no client of the other family. Default: all addresses.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 100))]
     pub load_balancer_source_ranges: Option<Vec<String>>,

@@ -28,6 +28,8 @@ pub struct StableObjects {
     objects: Vec<(&'static str, ObjectMeta)>,
     /// The evictions that the `PodDisruptionBudget` allows.
     pub(super) evictions: Evictions,
+    /// The IP families of the client Service. Empty until it exists.
+    pub ip_families: Vec<String>,
     /// The hosts on which the cluster's pods run, by name.
     hosts: BTreeMap<String, Host>,
     /// The storage class of the volumes, if the spec has a `maxSize` and the class is known not to allow expansion.
@@ -150,7 +152,7 @@ async fn read_owned_objects(client: &Client, cluster: &KeyValueCluster) -> Resul
     let secret_name = build::user_secret_name(cluster);
     let (nodes_service, client_service, budget, policy, secret) = tokio::try_join!(
         services.get_metadata_opt(&nodes_service_name),
-        services.get_metadata_opt(&name),
+        services.get_opt(&name),
         budgets.get_opt(&name),
         policies.get_metadata_opt(&name),
         async {
@@ -162,6 +164,7 @@ async fn read_owned_objects(client: &Client, cluster: &KeyValueCluster) -> Resul
     )
     .map_err(read_error("Services, PodDisruptionBudget, NetworkPolicy and Secret"))?;
     let evictions = budget.as_ref().map(build::allowed_evictions).unwrap_or_default();
+    let ip_families = client_service.as_ref().and_then(|service| service.spec.as_ref()?.ip_families.clone());
     let found = [
         ("Service", nodes_service.map(|object| object.metadata)),
         ("Service", client_service.map(|object| object.metadata)),
@@ -171,5 +174,10 @@ async fn read_owned_objects(client: &Client, cluster: &KeyValueCluster) -> Resul
     ];
     let existing = found.into_iter().filter_map(|(kind, object)| Some((kind, object?)));
     let objects = existing.filter(|(_, object)| ownership::controls(cluster, object)).collect();
-    Ok(StableObjects { objects, evictions, ..StableObjects::default() })
+    Ok(StableObjects {
+        objects,
+        evictions,
+        ip_families: ip_families.unwrap_or_default(),
+        ..StableObjects::default()
+    })
 }

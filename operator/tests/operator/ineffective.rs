@@ -1,6 +1,6 @@
 //! Tests fields that the API server accepts, but that do not do what their author may expect.
 
-use crate::fake_api::ApiServer;
+use crate::fake_api::{ApiServer, UID, owner};
 use crate::rbac::{cluster, defaults, run_operator, store_cluster};
 use crate::users::Fixture;
 use annulus_operator::build::{client_service, network_policy};
@@ -21,6 +21,35 @@ fn empty_lists_of_sources_admit_no_client() {
     assert_eq!(ineffective_fields(&internal, None), None);
     let policy = network_policy(&cluster(json!({"networkPolicyPeers": []})), &defaults()).unwrap();
     assert!(!json!(policy).to_string().contains("resp"));
+}
+
+/// kube-proxy admits every client of an IP family that has no range. Some load balancers reject a range of a family that they lack.
+#[tokio::test]
+async fn source_ranges_restrict_each_ip_family_of_the_service() {
+    const PATH: &str = "/api/v1/namespaces/default/services/demo";
+    let (no_ipv4, no_ipv6) = ("255.255.255.255/32", "100::/128");
+    let (ipv4, ipv6) = ("203.0.113.0/24", "2001:db8::/32");
+    let cases = [
+        (json!(["IPv4"]), json!([]), json!([no_ipv4])),
+        (json!(["IPv6"]), json!([]), json!([no_ipv4, no_ipv6])),
+        (json!(["IPv4", "IPv6"]), json!([]), json!([no_ipv4, no_ipv6])),
+        (json!(["IPv4", "IPv6"]), json!([ipv4]), json!([ipv4, no_ipv6])),
+        (json!(["IPv4", "IPv6"]), json!([ipv4, ipv6]), json!([ipv4, ipv6])),
+        (json!(["IPv4"]), json!([ipv6]), json!([ipv6, no_ipv4])),
+        (json!(["IPv6"]), Value::Null, Value::Null),
+    ];
+    let runs = cases.map(async |(families, ranges, expected)| {
+        let server = ApiServer::default();
+        let service = json!({"type": "LoadBalancer", "loadBalancerSourceRanges": ranges});
+        store_cluster(&server, &cluster(json!({"service": service})));
+        let metadata = json!({"name": "demo", "uid": "1", "ownerReferences": [owner("KeyValueCluster", UID)]});
+        server.insert(PATH, json!({"metadata": metadata, "spec": {"ipFamilies": families}}));
+        let first_write = || server.writes().into_iter().find(|(_, path, _)| path == PATH);
+        run_operator(&server, |_| first_write().is_some()).await;
+        let (.., written) = first_write().unwrap();
+        assert_eq!(written["spec"]["loadBalancerSourceRanges"], expected, "{ranges} with {families}");
+    });
+    futures::future::join_all(runs).await;
 }
 
 #[test]
