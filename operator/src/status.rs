@@ -114,6 +114,7 @@ pub fn status(input: &StatusInput<'_>) -> KeyValueClusterStatus {
         volumes: volumes(input, previous.volumes),
         left_volumes: if input.ring.is_some() { input.left_volumes.to_vec() } else { Vec::new() },
         storage: previous.storage,
+        redirected_names: previous.redirected_names,
         tenants: previous.tenants,
         waiting: input.plan.waiting.iter().map(ToString::to_string).collect(),
         // The caller later overwrites these three fields with the current state of the backup and restore Jobs.

@@ -4748,6 +4748,11 @@ spec:
                   `12m30s`. Drains wait for a rebuild.
                 nullable: true
                 type: string
+              redirectedNames:
+                description: The names of removed pods that DNS resolves to the Service for clients.
+                items:
+                  type: string
+                type: array
               replicas:
                 default: 0
                 description: Number of pods, excluding terminating ones.

@@ -46,6 +46,13 @@ pub enum Reason {
         /// The message from Kubernetes.
         why: String,
     },
+    /// The DNS names of new pods still resolve to the Service for clients too. This reason is added outside the planner.
+    NamesRedirected {
+        /// The pods.
+        pods: Vec<String>,
+        /// The `EndpointSlice` that redirects their names.
+        slice: String,
+    },
     /// A tenant does not get its keys because of another tenant. This reason is added outside the planner.
     TenantRefused {
         /// The conflict, and how to resolve it.
@@ -370,6 +377,7 @@ impl Reason {
             Self::JoinerSilent { .. } => "JoinerSilent",
             Self::PodsRefused { .. } => "PodsRefused",
             Self::JobRefused { .. } => "JobRefused",
+            Self::NamesRedirected { .. } => "NamesRedirected",
             Self::TenantRefused { .. } => "TenantRefused",
             Self::ZoneUnknown { .. } => "ZoneUnknown",
             Self::ForeignData { .. } => "ForeignData",
@@ -450,6 +458,7 @@ impl Reason {
                 | Self::ZoneUnknown { .. }
                 | Self::PodsRefused { .. }
                 | Self::JobRefused { .. }
+                | Self::NamesRedirected { .. }
                 | Self::TenantRefused { .. }
                 | Self::VolumeDamaged { .. }
                 | Self::NodeUnable { .. }

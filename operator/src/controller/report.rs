@@ -118,12 +118,14 @@ pub(super) async fn report_status(
     write_status(operator, cluster, &new_status).await.map_err(ReconcileError::Status)
 }
 
-/// Returns the cluster with the next `status.storage` and `status.tenants`, from which the rest of the status is then computed.
+/// Returns the cluster with the next `status.storage`, `status.redirectedNames` and `status.tenants`. The rest of the status is computed
+/// from that cluster.
 fn with_next_records(operator: &Operator, cluster: &KeyValueCluster, snapshot: &Snapshot) -> KeyValueCluster {
     let users = operator.with_cache(cluster, |cache| cache.published_users.clone());
     let mut next = cluster.clone();
     let status = next.status.get_or_insert_default();
     status.storage = Some(snapshot.storage.clone());
+    status.redirected_names.clone_from(&snapshot.stable.redirected_names);
     status.tenants = handover::next_record(cluster, &snapshot.observed, users.as_ref());
     next
 }

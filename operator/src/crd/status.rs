@@ -103,6 +103,9 @@ pub struct KeyValueClusterStatus {
     /// PersistentVolumes that hold data of an earlier cluster with this name, and that this cluster did not adopt.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub left_volumes: Vec<String>,
+    /// The names of removed pods that DNS resolves to the Service for clients.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub redirected_names: Vec<String>,
     /// The keys that each tenant has been granted. A new or changed entry of `spec.auth.namespaces` cannot take them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub tenants: Vec<TenantStatus>,

@@ -10,6 +10,7 @@ mod misplaced;
 mod node_status;
 mod objects;
 mod released;
+mod removed_names;
 mod stable;
 mod stranded;
 mod unlabelled;
@@ -148,9 +149,7 @@ pub async fn observe(
     let (namespace, known_epoch) = (cluster.namespace().unwrap_or_default(), known_epoch(cluster));
     let ((stateful_set, config_map, mut pods, claims), mut stable) =
         tokio::try_join!(read_objects(client, cluster), StableObjects::read(client, cluster, cached))?;
-    let uid = cluster.uid().unwrap_or_default();
-    let is_foreign = |pod: &mut Pod| ownership::pod_cluster_uid(pod).is_some_and(|other| *other != uid);
-    let predecessors = pods.extract_if(.., is_foreign).map(|pod| pod.name_any()).collect();
+    let predecessors = take_predecessors(cluster, &mut pods);
     stable.add_hosts(client, cluster, &pods).await?;
     if cached.is_none() && cluster.spec.storage.max_size.is_some() {
         stable.check_storage_class(client, &claims).await;
@@ -202,9 +201,11 @@ pub async fn observe(
         migration::observe(client, cluster, &mut observed, stateful_set.as_ref(), &claims, &stable).await?;
     let has_user_secret_owners =
         stable.user_secret_owners() == Some(&build::user_secret_owners(cluster, &observed.volumes));
+    let mut problems = problems(cluster, &pods, &observed, &claims, now);
+    problems.extend(stable.check_redirected_names(client, cluster, &observed.pods).await);
     Ok(Snapshot {
         is_rotating_ca: nodes.credentials.as_ref().is_some_and(|credentials| credentials.is_rotating_ca),
-        problems: problems(cluster, &pods, &observed, &claims, now),
+        problems,
         observed,
         stateful_set,
         volume_size: objects::volume_size(&claims),
@@ -238,6 +239,13 @@ async fn read_objects(client: &Client, cluster: &KeyValueCluster) -> Result<Foun
         async { claims.list(&cluster_selector).await.map_err(read_error("PVCs")) },
     )?;
     Ok((stateful_set, config_map, pods.items, claims.items))
+}
+
+/// Removes the pods of an earlier cluster with the same name, and returns their names.
+fn take_predecessors(cluster: &KeyValueCluster, pods: &mut Vec<Pod>) -> Vec<String> {
+    let uid = cluster.uid().unwrap_or_default();
+    let is_foreign = |pod: &mut Pod| ownership::pod_cluster_uid(pod).is_some_and(|other| *other != uid);
+    pods.extract_if(.., is_foreign).map(|pod| pod.name_any()).collect()
 }
 
 /// Converts the pods for the planner, in ordinal order.

@@ -1,14 +1,14 @@
 //! Reads and caches the Kubernetes objects that rarely change: a cluster's Services, `PodDisruptionBudget`, `NetworkPolicy` and
-//! default user's Secret, its storage class, and the zones of its hosts (Kubernetes Nodes).
+//! default user's Secret, its storage class, the redirected DNS names, and the zones of its hosts (Kubernetes Nodes).
 //!
 //! During an operation such as scaling, the cluster is reconciled every second. Without a cache, these objects would account for half
 //! of the API reads. They are cached for a few seconds, so the operator may take a few seconds longer to revert a manual edit.
 
-use super::{ObserveError, read_error};
+use super::{ObserveError, read_error, removed_names};
 use crate::build::{self, DesiredObjects, FINGERPRINT_ANNOTATION};
 use crate::crd::KeyValueCluster;
 use crate::ownership;
-use annulus_planner::Evictions;
+use annulus_planner::{Evictions, Reason};
 use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim, Pod, Secret, Service};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
@@ -30,6 +30,8 @@ pub struct StableObjects {
     pub(super) evictions: Evictions,
     /// The IP families of the client Service. Empty until it exists.
     pub ip_families: Vec<String>,
+    /// The pod names that DNS resolves to the client Service.
+    pub redirected_names: Vec<String>,
     /// The hosts on which the cluster's pods run, by name.
     hosts: BTreeMap<String, Host>,
     /// The storage class of the volumes, if the spec has a `maxSize` and the class is known not to allow expansion.
@@ -69,7 +71,22 @@ impl StableObjects {
         if let Some(cached) = cached {
             return Ok(cached.clone());
         }
-        read_owned_objects(client, cluster).await
+        let (objects, redirected_names) =
+            tokio::join!(read_owned_objects(client, cluster), removed_names::read(client, cluster));
+        Ok(Self { redirected_names, ..objects? })
+    }
+
+    /// Returns a reason if the names of some `pods` are redirected. It confirms that with a new read, because a scale-out may just have
+    /// withdrawn the redirection.
+    pub(super) async fn check_redirected_names(
+        &mut self,
+        client: &Client,
+        cluster: &KeyValueCluster,
+        pods: &[annulus_planner::Pod],
+    ) -> Option<Reason> {
+        removed_names::problem(cluster, pods, &self.redirected_names)?;
+        self.redirected_names = removed_names::read(client, cluster).await;
+        removed_names::problem(cluster, pods, &self.redirected_names)
     }
 
     /// Returns the fingerprint of each object, by kind and name. A fingerprint identifies the desired state that was last applied.

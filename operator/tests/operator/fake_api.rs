@@ -45,6 +45,8 @@ struct State {
     writes: Vec<(Method, String, Value)>,
     /// Writes to this path are rejected.
     rejected_path: Option<String>,
+    /// The resource and verb of each permission that the operator's role lacks.
+    revoked: BTreeSet<(String, &'static str)>,
     /// The resource and verb of each permission that a request has needed.
     permissions: BTreeSet<(String, &'static str)>,
 }
@@ -61,8 +63,9 @@ impl ApiServer {
                     // Watches never deliver any event.
                     std::future::pending::<()>().await;
                 }
+                let rejection = server.rbac_rejection(&head).or_else(|| server.admission_rejection(&head, &body));
                 let respond = || server.respond(&head.method, head.uri.path(), &body);
-                Ok::<_, std::convert::Infallible>(server.admission_rejection(&head, &body).unwrap_or_else(respond))
+                Ok::<_, std::convert::Infallible>(rejection.unwrap_or_else(respond))
             }
         });
         Client::new(service, "default")
@@ -87,6 +90,13 @@ impl ApiServer {
         verb
     }
 
+    /// Returns the rejection of a request whose permission is revoked.
+    fn rbac_rejection(&self, request: &http::request::Parts) -> Option<Response<Body>> {
+        let is_resource = request.uri.path().starts_with("/api");
+        let needed = is_resource.then(|| required_permission(&request.method, &request.uri))?;
+        self.0.lock().unwrap().revoked.contains(&needed).then(|| forbidden(&format!("{needed:?} is not granted")))
+    }
+
     /// Applies the admission plugin to a write, and returns the rejection, if any. Changing the owners of an existing object
     /// needs `delete` on the object. Adding an owner with `blockOwnerDeletion` needs `update` on that owner's finalizers.
     fn admission_rejection(&self, request: &http::request::Parts, body: &[u8]) -> Option<Response<Body>> {
@@ -109,11 +119,7 @@ impl ApiServer {
         }
         state.permissions.extend(needed.clone());
         // If the chart grants all needed permissions, `?` returns `None`, and the write is admitted.
-        let message = format!("cannot set an ownerRef without {:?}", needed.difference(&granted()).next()?);
-        let rejection =
-            json!({"kind": "Status", "status": "Failure", "code": 403, "reason": "Forbidden", "message": message});
-        let body = Body::from(rejection.to_string().into_bytes());
-        Some(Response::builder().status(StatusCode::FORBIDDEN).body(body).unwrap())
+        Some(forbidden(&format!("cannot set an ownerRef without {:?}", needed.difference(&granted()).next()?)))
     }
 
     fn respond(&self, method: &Method, path: &str, body: &[u8]) -> Response<Body> {
@@ -166,6 +172,11 @@ impl ApiServer {
         self.0.lock().unwrap().rejected_path = Some(path.to_owned());
     }
 
+    /// Revokes these permissions, and grants all others.
+    pub fn revoke(&self, resource: &str, verbs: &[&'static str]) {
+        self.0.lock().unwrap().revoked = verbs.iter().map(|verb| (resource.to_owned(), *verb)).collect();
+    }
+
     pub fn get(&self, path: &str) -> Value {
         self.0.lock().unwrap().objects[path].clone()
     }
@@ -182,6 +193,13 @@ impl ApiServer {
     pub fn permissions_used(&self) -> BTreeSet<(String, &'static str)> {
         self.0.lock().unwrap().permissions.clone()
     }
+}
+
+fn forbidden(message: &str) -> Response<Body> {
+    let rejection =
+        json!({"kind": "Status", "status": "Failure", "code": 403, "reason": "Forbidden", "message": message});
+    let body = Body::from(rejection.to_string().into_bytes());
+    Response::builder().status(StatusCode::FORBIDDEN).body(body).unwrap()
 }
 
 /// Returns the permissions that the chart grants the operator, as resource and verb, excluding the role for leader election.

@@ -27,6 +27,7 @@ mod objects;
 mod ownership;
 mod pairs;
 mod rbac;
+mod removed_names;
 mod resources;
 mod service_accounts;
 mod sick;

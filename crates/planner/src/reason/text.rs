@@ -266,6 +266,11 @@ impl Reason {
                 // message does not suggest removing `spec.restore`.
                 if *has_followed { Ok(()) } else { write!(f, ", or remove spec.restore{effect_of_removal}") }
             }
+            Self::NamesRedirected { pods, slice } => write!(
+                f,
+                "the DNS names of {} also resolve to the Service for clients, so connections to those nodes may fail or reach another node; let the operator get, patch and delete EndpointSlice {slice}, as the role in its chart does",
+                pods.join(", ")
+            ),
             Self::JobRefused { job, why } => write!(
                 f,
                 "Kubernetes refuses to create the pod of Job {job}: {why}; raise that limit, or set spec.jobResources to fit. Creation is retried automatically"
