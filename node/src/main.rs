@@ -4,6 +4,9 @@ use annulus_node::log_filter;
 use annulus_node::memory::available_bytes;
 use anyhow::Context;
 use clap::{Parser, Subcommand};
+use std::fs::File;
+use std::io::Write;
+use std::path::Path;
 use subcommands::{backup, copy};
 use subcommands::{convert_rdb, dev, serve, sidecar};
 use tracing::Level;
@@ -50,7 +53,10 @@ enum Command {
 
 fn main() -> anyhow::Result<()> {
     annulus_version::init(annulus_version::source_commit!());
-    check_free_space()?;
+    // The operator sets this variable to check a new volume. It is not a flag, because `spec.image` may be an earlier release.
+    if let Ok(needed_mebibytes) = std::env::var("ANNULUS_CHECK_FREE_MIB") {
+        check_volume(Path::new("."), needed_mebibytes.parse().context("parsing ANNULUS_CHECK_FREE_MIB")?)?;
+    }
     let arguments = Arguments::parse();
     let filter = std::env::var("RUST_LOG").ok().and_then(|filter| log_filter::parse(&filter).ok());
     let use_color = std::io::IsTerminal::is_terminal(&std::io::stderr());
@@ -75,16 +81,26 @@ fn main() -> anyhow::Result<()> {
     }
 }
 
-/// Fails if the working directory has less free space than `ANNULUS_CHECK_FREE_MIB`. The operator sets that variable to check a new
-/// volume. It is not a flag, because `spec.image` may be an earlier release.
+/// Fails if a node could not store its data in `directory`, because that lacks free space or is not writable.
 #[allow(clippy::useless_conversion, reason = "block counts have 32 bits on macOS")]
-fn check_free_space() -> anyhow::Result<()> {
-    let Ok(needed) = std::env::var("ANNULUS_CHECK_FREE_MIB") else { return Ok(()) };
-    let needed: u64 = needed.parse().context("parsing ANNULUS_CHECK_FREE_MIB")?;
-    let disk = nix::sys::statvfs::statvfs(".").context("reading the free space")?;
+fn check_volume(directory: &Path, needed_mebibytes: u64) -> anyhow::Result<()> {
+    let disk = nix::sys::statvfs::statvfs(directory).context("reading the free space")?;
     let free = (u64::from(disk.blocks_available()) * disk.fragment_size()) >> 20;
-    anyhow::ensure!(free >= needed, "its file system has {free} MiB free, but a node needs {needed} MiB");
-    Ok(())
+    anyhow::ensure!(
+        free >= needed_mebibytes,
+        "its file system has {free} MiB free, but a node needs {needed_mebibytes} MiB"
+    );
+    write_and_remove_file(directory).map_err(|error| {
+        anyhow::anyhow!("the node's user cannot write to it: {error}; check that its driver applies fsGroup")
+    })
+}
+
+/// Writes a file durably, and removes it. The name is new, because the volume may not be.
+fn write_and_remove_file(directory: &Path) -> std::io::Result<()> {
+    let path = directory.join(format!("volume-check-{:016x}", rand::random::<u64>()));
+    let mut file = File::create_new(&path)?;
+    let written = file.write_all(&[1; 4096]).and_then(|()| file.sync_all());
+    written.and(std::fs::remove_file(path))
 }
 
 /// Logs at level INFO, except for the lsm-tree crate, which at that level logs each tree that it opens or compacts.
@@ -108,6 +124,20 @@ fn build_runtime(threads: Option<usize>) -> std::io::Result<tokio::runtime::Runt
         return tokio::runtime::Builder::new_current_thread().enable_all().build();
     }
     tokio::runtime::Builder::new_multi_thread().worker_threads(threads).enable_all().build()
+}
+
+#[test]
+fn volume_must_have_free_space_and_be_writable() -> anyhow::Result<()> {
+    let directory = tempfile::tempdir()?;
+    check_volume(directory.path(), 1)?;
+    assert!(check_volume(directory.path(), u64::MAX).is_err_and(|error| error.to_string().contains("MiB free")));
+
+    // Permissions do not bind root, but nobody can create a file in a removed directory. Its file system still reports free space.
+    let handle = File::open(directory.path())?;
+    std::fs::remove_dir(directory.path()).context("the check has left a file")?;
+    let removed = format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(&handle));
+    assert!(check_volume(Path::new(&removed), 1).is_err_and(|error| error.to_string().contains("cannot write")));
+    Ok(())
 }
 
 #[test]

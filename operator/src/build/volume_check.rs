@@ -93,20 +93,26 @@ pub fn volume_check(
         ..Container::default()
     };
     let mut volumes = None;
+    let mut init_containers = None;
     if let NewVolume::Provisioned { free_bytes } = successor.volume {
         let spec = claim_template(cluster, size).spec.unwrap_or_default();
         let claim = Some(PersistentVolumeClaimTemplate { metadata: None, spec });
         let ephemeral = Some(EphemeralVolumeSource { volume_claim_template: claim });
-        volumes = Some(vec![Volume { name: "data".to_owned(), ephemeral, ..Volume::default() }]);
+        let data = Volume { name: "data".to_owned(), ephemeral, ..Volume::default() };
+        let preparing = preparing_containers(&pod);
+        let is_needed = |volume: &&Volume| preparing.iter().any(|container| mounts(container, &volume.name));
+        volumes =
+            Some([data].into_iter().chain(pod.volumes.iter().flatten().filter(is_needed).cloned()).collect());
+        init_containers = (!preparing.is_empty()).then_some(preparing);
         container.volume_mounts = Some(vec![mount("data", "/data", false)]);
         container.working_dir = Some("/data".to_owned());
-        // Images before version 0.10.0 ignore this variable.
+        // Images before version 0.10.0 ignore this variable, and those before 0.11.0 do not test a write.
         let (name, value) = ("ANNULUS_CHECK_FREE_MIB".to_owned(), Some((free_bytes >> 20).to_string()));
         container.env = Some(vec![EnvVar { name, value, value_from: None }]);
     }
     template.spec = Some(PodSpec {
         containers: vec![container],
-        init_containers: None,
+        init_containers,
         volumes,
         affinity: Some(affinity(cluster, successor, pod.affinity.clone().unwrap_or_default())),
         topology_spread_constraints: None,
@@ -121,6 +127,16 @@ pub fn volume_check(
         spec: Some(JobSpec { backoff_limit: Some(RETRIES), template, ..JobSpec::default() }),
         status: None,
     }
+}
+
+/// Returns the init containers that prepare a node's volume, for example by changing its owner. Native sidecars do not count.
+fn preparing_containers(pod: &PodSpec) -> Vec<Container> {
+    let prepares = |container: &&Container| container.restart_policy.is_none() && mounts(container, "data");
+    pod.init_containers.iter().flatten().filter(prepares).cloned().collect()
+}
+
+fn mounts(container: &Container, volume: &str) -> bool {
+    container.volume_mounts.iter().flatten().any(|mount| mount.name == volume)
 }
 
 /// Restricts the nodes' affinity to the suitable places. Hosts are avoided by their pods, because Karpenter provisions no host for a pod

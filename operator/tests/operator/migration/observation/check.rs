@@ -69,6 +69,29 @@ async fn result_of_a_check_is_reported_and_expires() {
     }
 }
 
+/// With a driver that ignores `fsGroup`, an init container makes the volume writable.
+#[tokio::test]
+async fn check_runs_the_init_containers_that_prepare_the_volume() {
+    let mut fixture = Fixture::new(&json!({}), ["slow", "10Gi", "10Gi"]);
+    let mounts = json!([{"name": "data", "mountPath": "/data"}, {"name": "scripts", "mountPath": "/scripts"}]);
+    let template = json!({
+        "initContainers": [
+            {"name": "chown", "volumeMounts": mounts},
+            {"name": "unrelated"},
+            {"name": "sidecar", "restartPolicy": "Always", "volumeMounts": mounts},
+        ],
+        "volumes": [{"name": "scripts", "emptyDir": {}}, {"name": "unrelated", "emptyDir": {}}],
+    });
+    fixture.cluster.spec.pod_template = serde_json::from_value(template).unwrap();
+    fixture.create_stateful_set(|_| ());
+    let snapshot = fixture.edit(json!({"storageClassName": "fast"})).await;
+    let (set, successor) = (snapshot.stateful_set.unwrap(), snapshot.volume_check.unwrap());
+    let job = volume_check(&fixture.cluster, &set, &successor, None, &[]);
+    let pod = job.spec.unwrap().template.spec.unwrap();
+    assert_eq!(Vec::from_iter(pod.init_containers.iter().flatten().map(|container| &container.name)), ["chown"]);
+    assert_eq!(Vec::from_iter(pod.volumes.iter().flatten().map(|volume| &volume.name)), ["data", "scripts"]);
+}
+
 #[tokio::test]
 async fn only_a_local_volume_ties_its_pod_to_a_cordoned_host() {
     for (is_cordoned, is_local) in [(true, true), (true, false), (false, true)] {
