@@ -6,7 +6,8 @@ use crate::harness::{
 use crate::hosts::pods_by_host;
 use annulus_tests::kvc::{Kvc, kubectl_ok};
 use anyhow::{Context, ensure};
-use k8s_openapi::api::core::v1::PersistentVolumeClaim;
+use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
+use k8s_openapi::api::rbac::v1::{ClusterRole, PolicyRule};
 use kube::api::ListParams;
 use kube::{Api, ResourceExt};
 use serde_json::json;
@@ -14,6 +15,7 @@ use std::time::Duration;
 
 const SLOWLY: &str = r#"{"spec": {"rebalance": {"maxBytesPerSecond": 65536}}}"#;
 const FULL_SPEED: &str = r#"{"spec": {"rebalance": null}}"#;
+const OPERATOR_ROLE: &str = "annulus-operator";
 /// Timeout for replacing all volumes.
 const MIGRATION_TIMEOUT: Duration = Duration::from_secs(600);
 
@@ -132,6 +134,63 @@ async fn volumes_are_kept_if_the_data_does_not_fit_or_no_volume_can_be_provision
     verify_without_errors(&addresses, workload).await?;
     clean_up(&kvc).await?;
     delete_classes().await
+}
+
+/// Returns the names of the `PersistentVolumes` whose claims have or had a name that starts with `prefix`.
+async fn volumes_of(kvc: &Kvc, prefix: &str) -> anyhow::Result<Vec<String>> {
+    let is_selected = |volume: &PersistentVolume| {
+        let claim = volume.spec.clone().and_then(|spec| spec.claim_ref).unwrap_or_default();
+        claim.namespace.as_ref() == Some(&kvc.namespace) && claim.name.is_some_and(|name| name.starts_with(prefix))
+    };
+    let volumes = Api::<PersistentVolume>::all(kvc.client()).list(&ListParams::default()).await?;
+    Ok(volumes.into_iter().filter(is_selected).map(|volume| volume.name_any()).collect())
+}
+
+/// Waits until checks have left this many volumes, and the status names exactly those.
+async fn wait_for_check_volumes(kvc: &Kvc, count: usize) -> anyhow::Result<()> {
+    eventually(async || {
+        let left = volumes_of(kvc, "kv-check-").await?;
+        let reported = kvc.get().await?.status.and_then(|status| status.storage).unwrap_or_default().check_volumes;
+        ensure!(left.len() == count && reported == left, "{left:?} are left, and {reported:?} are reported");
+        Ok(())
+    })
+    .await
+}
+
+async fn set_operator_rules(rules: &[PolicyRule]) -> anyhow::Result<()> {
+    let patch = format!("--patch={}", json!({"rules": rules}));
+    kubectl_ok(&["patch", "clusterrole", OPERATOR_ROLE, "--type=merge", &patch], "").await.map(drop)
+}
+
+#[tokio::test]
+#[ignore = "needs a Kubernetes: make e2e"]
+async fn retained_volumes_of_checks_are_freed_or_else_reported() -> anyhow::Result<()> {
+    let kvc = cluster("migration-retain", 3, "").await?;
+    // The role of an earlier chart cannot change volumes.
+    let rules = Api::<ClusterRole>::all(kvc.client()).get(OPERATOR_ROLE).await?.rules.unwrap_or_default();
+    let mut earlier_rules = rules.clone();
+    earlier_rules.retain(|rule| rule.resources.iter().flatten().all(|resource| resource != "persistentvolumes"));
+    set_operator_rules(&earlier_rules).await?;
+    let with_earlier_role = async {
+        kvc.patch(r#"{"spec": {"storage": {"storageClassName": "standard-retain"}}}"#).await?;
+        wait_until_migrated(&kvc, 3, "standard-retain 1Gi").await?;
+        wait_for_check_volumes(&kvc, 3).await
+    };
+    let result = with_earlier_role.await;
+    set_operator_rules(&rules).await?;
+    result?;
+    wait_for_check_volumes(&kvc, 0).await?;
+
+    kvc.patch(r#"{"spec": {"storage": {"size": "512Mi"}}}"#).await?;
+    wait_until_migrated(&kvc, 3, "standard-retain 512Mi").await?;
+    wait_for_check_volumes(&kvc, 0).await?;
+    let with_data = volumes_of(&kvc, "data-kv-").await?;
+    ensure!(with_data.len() >= 6, "the old volumes of the nodes were not retained: {with_data:?}");
+    let patch = r#"--patch={"spec": {"persistentVolumeReclaimPolicy": "Delete"}}"#;
+    for name in with_data {
+        kubectl_ok(&["patch", "pv", &name, patch], "").await?;
+    }
+    clean_up(&kvc).await
 }
 
 #[tokio::test]

@@ -5129,6 +5129,13 @@ spec:
                     description: Name of the Job that checks whether a new volume can be provisioned.
                     nullable: true
                     type: string
+                  checkVolumes:
+                    description: >-
+                      PersistentVolumes that volume checks have used, and that Kubernetes does not
+                      delete, because their reclaim policy is `Retain`.
+                    items:
+                      type: string
+                    type: array
                   maxSize:
                     description: The value of `spec.storage.maxSize`.
                     nullable: true

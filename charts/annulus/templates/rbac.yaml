@@ -67,6 +67,13 @@ rules:
   - apiGroups: [""]
     resources: [persistentvolumeclaims]
     verbs: [get, list, watch, patch, delete]
+  {{- if not $namespace }}
+  # The empty volume of the check before a replacement gets the reclaim policy Delete. An operator that is restricted to
+  # namespaces lacks this permission, because it covers the volumes of all namespaces.
+  - apiGroups: [""]
+    resources: [persistentvolumes]
+    verbs: [patch]
+  {{- end }}
   # Backups and restores, where the spec asks for them, and the check before a volume is replaced.
   - apiGroups: [batch]
     resources: [cronjobs]

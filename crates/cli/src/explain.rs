@@ -30,6 +30,13 @@ pub fn explain(resource: &Resource, ring: Option<&Ring>, events: &[ClusterEvent]
     if let Some(time) = &status.rebuild_time {
         let _ = write!(text, "\nRebuilding the largest node takes about {time} at the rebalancing limit.");
     }
+    if let Some(storage) = status.storage.as_ref().filter(|storage| !storage.check_volumes.is_empty()) {
+        let _ = write!(
+            text,
+            "\nVolume checks have left these PersistentVolumes: {}.",
+            storage.check_volumes.join(", ")
+        );
+    }
     text.push_str(&show::sick_nodes(status));
     append_jobs(&mut text, status);
     if !status.waiting.is_empty() {
@@ -263,6 +270,13 @@ mod tests {
         let available = json!({"type": "Available", "status": "False", "reason": reason, "message": message});
         let text = explain(&resource(json!({"conditions": [available]})), None, &[]);
         assert_eq!((text.lines().nth(1), text.matches(message).count()), (Some(message), 1), "{text}");
+    }
+
+    #[test]
+    fn explain_names_the_volumes_that_checks_have_left() {
+        let storage = json!({"size": "1Gi", "checkVolumes": ["pvc-1", "pvc-2"]});
+        let text = explain(&resource(json!({"storage": storage})), None, &[]);
+        assert!(text.contains("PersistentVolumes: pvc-1, pvc-2."), "{text}");
     }
 
     #[test]

@@ -279,6 +279,8 @@ pub struct Migration {
     pub check: VolumeCheck,
     /// Name and UID of the Job of an earlier check. It must be deleted, because its volume takes up capacity.
     pub obsolete_check: Option<(String, String)>,
+    /// A `PersistentVolume` that a check for the next replacement has used, and that Kubernetes will not delete.
+    pub retained_check_volume: Option<String>,
 }
 
 /// The state of the check that a new volume can be provisioned and mounted. Each replacement has its own.

@@ -10,6 +10,7 @@
 //! hosts, `tolerance` computes which failures the ring survives, and `evictions` allows drains accordingly. `sickness` interprets
 //! the faults that nodes report, and `hibernation` stops all pods. `migration` replaces volumes that no longer match the spec, or
 //! whose nodes are `displaced`, `spread` decides where the new ones may be, and `hand_off` whether the data moves away first.
+//! `volume_check` decides when the check of a new volume is repeated.
 #![forbid(unsafe_code)]
 
 mod action;
@@ -35,6 +36,7 @@ mod rollout;
 mod sickness;
 mod spread;
 mod tolerance;
+mod volume_check;
 mod volumes;
 mod workload;
 
@@ -52,6 +54,7 @@ pub use proof::{Proof, prove_removable};
 pub use reason::{GIVE_UP_ANNOTATION, Reason, TRUST_RINGS_ANNOTATION, rebind_command};
 pub use spread::{Crowded, Spread};
 pub use tolerance::{Domain, Failure, Outage, can_spread, worst_failures};
+pub use volume_check::CheckOutcome;
 
 use action::Recovery;
 use dynamo::moves::{self, MoveError, Step};

@@ -1,10 +1,12 @@
 //! The actions that prepare the replacement of volumes.
 
 use super::{ActionExecutor, ApplyError, create_or_replace};
+use crate::ownership::FIELD_MANAGER;
 use crate::{build, observe};
 use k8s_openapi::api::apps::v1::StatefulSet;
-use kube::ResourceExt;
-use kube::api::{DeleteParams, PostParams};
+use k8s_openapi::api::core::v1::PersistentVolume;
+use kube::api::{DeleteParams, Patch, PatchParams, PostParams};
+use kube::{Api, ResourceExt};
 
 impl ActionExecutor<'_> {
     /// Creates the Job that checks whether a new volume can be provisioned.
@@ -17,6 +19,24 @@ impl ActionExecutor<'_> {
         let job = build::volume_check(self.cluster, set, successor, size.as_ref(), &limit_ranges);
         let target = format!("Job {}", job.name_any());
         create_or_replace(&self.api(), &job).await.map_err(|source| ApplyError::Write { target, source })
+    }
+
+    /// Sets the reclaim policy of the empty volumes of checks to `Delete`, so that their provisioner frees them once their claims are gone.
+    /// A failure is no error, because not every role allows this. The status names the volumes that remain.
+    pub async fn reclaim_check_volumes(&self) {
+        let volumes = Api::<PersistentVolume>::all(self.client.clone());
+        let parameters = PatchParams { field_manager: Some(FIELD_MANAGER.to_owned()), ..PatchParams::default() };
+        for volume in self.snapshot.check_volumes.iter().filter(|volume| volume.is_empty) {
+            // The patch fails if an administrator has given the volume to another claim since it was observed.
+            let patch = serde_json::json!({
+                "metadata": {"resourceVersion": volume.resource_version},
+                "spec": {"persistentVolumeReclaimPolicy": "Delete"},
+            });
+            if let Err(error) = volumes.patch(&volume.name, &parameters, &Patch::Merge(patch)).await {
+                tracing::debug!(%error, volume = volume.name, "cannot reclaim the volume of a check");
+                return;
+            }
+        }
     }
 
     /// Deletes the `StatefulSet`, and leaves its pods running. The next reconciliation creates one with the new claim template, which

@@ -51,7 +51,10 @@ pub use user_secret::{
     PASSWORD_SINCE_ANNOTATION, key_value_user_secret, key_value_user_secret_name, login_name, sha256, user_secret,
     user_secret_name, user_secret_owners, users,
 };
-pub use volume_check::{NewVolume, Successor, VOLUME_CHECK_LABEL, volume_check, volume_check_name};
+pub use volume_check::{
+    NewVolume, Successor, VOLUME_CHECK_LABEL, is_volume_check_claim, volume_check, volume_check_name,
+    volume_check_prefix,
+};
 
 use crate::crd::KeyValueCluster;
 use annulus_planner::Evictions;

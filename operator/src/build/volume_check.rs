@@ -1,11 +1,11 @@
-//! Builds the Job that checks whether a node could start on a new volume. Kubernetes deletes the temporary volume of its pod with the pod.
+//! Builds the Job that checks whether a node could start on a new volume. Kubernetes deletes the PVC of its pod with the pod.
 
 use super::claim_template::claim_template;
 use super::guest::GUEST_OF_LABEL;
 use super::resources::job_resources;
 use super::stateful_set::mount;
 use super::{CLUSTER_UID_LABEL, HOST_LABEL, hex, metadata, selector};
-use crate::crd::KeyValueCluster;
+use crate::crd::{KeyValueCluster, KeyValueClusterSpec};
 use annulus_planner::Crowded;
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::batch::v1::{Job, JobSpec};
@@ -52,14 +52,42 @@ pub enum NewVolume {
     Available(Vec<NodeSelectorTerm>),
 }
 
-/// Returns the Job's name. Each replacement, each edit and each change of the possible places gets a check of its own.
+/// Returns the Job's name. Each replacement, each edit that concerns the Job and each change of the possible places gets a check of its
+/// own. The name has at most 57 characters, so that Kubernetes does not truncate it in the names of pods.
 #[must_use]
 pub fn volume_check_name(cluster: &KeyValueCluster, successor: &Successor) -> String {
-    let Successor { old_claims, is_moving, crowded, volume, .. } = successor;
+    let Successor { is_moving, crowded, volume, .. } = successor;
     let places = if let NewVolume::Available(places) = volume { &places[..] } else { &[] };
-    let (uid, generation) = (cluster.uid(), cluster.metadata.generation);
-    let seed = format!("{uid:?} {generation:?} {old_claims:?} {is_moving} {crowded:?} {places:?}");
-    format!("{}-check-{}", cluster.name_any(), hex(&Sha256::digest(seed)[..4]))
+    let KeyValueClusterSpec {
+        storage,
+        zones,
+        resources,
+        job_resources,
+        pod_template,
+        image,
+        image_pull_policy,
+        ..
+    } = &cluster.spec;
+    let settings =
+        serde_json::json!([storage, zones, resources, job_resources, pod_template, image, image_pull_policy]);
+    let seed = format!("{:?} {settings} {is_moving} {crowded:?} {places:?}", successor.old_claims);
+    format!("{}{}", volume_check_prefix(cluster, successor), hex(&Sha256::digest(seed)[..3]))
+}
+
+/// Returns the start of the name, which all checks for one replacement share.
+#[must_use]
+pub fn volume_check_prefix(cluster: &KeyValueCluster, successor: &Successor) -> String {
+    let seed = format!("{:?} {:?}", cluster.uid(), successor.old_claims);
+    format!("{}-check-{}", cluster.name_any(), hex(&Sha256::digest(seed)[..2]))
+}
+
+/// Whether a PVC has a name that Kubernetes gives to the claim of a check: `NAME-check-HASH-SUFFIX-data`.
+#[must_use]
+pub fn is_volume_check_claim(cluster: &KeyValueCluster, claim: &str) -> bool {
+    let Some(rest) = claim.strip_prefix(&format!("{}-check-", cluster.name_any())) else { return false };
+    let [hash, pod_suffix, "data"] = rest.split('-').collect::<Vec<_>>()[..] else { return false };
+    // The hash has eight digits up to version 0.10.0.
+    matches!(hash.len(), 8 | 10) && hash.bytes().all(|digit| digit.is_ascii_hexdigit()) && pod_suffix.len() == 5
 }
 
 /// Builds the Job from the nodes' pod template.

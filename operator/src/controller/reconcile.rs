@@ -93,6 +93,9 @@ async fn reconcile_cluster(operator: &Operator, cluster: &KeyValueCluster) -> Re
         desired_objects: &desired_objects,
     };
     let desired_unless_paused = desired.as_ref().ok().filter(|desired| !desired.paused);
+    if desired_unless_paused.is_some() {
+        executor.reclaim_check_volumes().await;
+    }
     let applied = match credentials_error {
         Some(error) => Err(error),
         None if desired_unless_paused.is_some() => match update_budget(operator, &executor, &plan).await {

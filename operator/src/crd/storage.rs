@@ -113,6 +113,9 @@ pub struct StorageStatus {
     /// Name of the Job that checks whether a new volume can be provisioned.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub check_job: Option<String>,
+    /// PersistentVolumes that volume checks have used, and that Kubernetes does not delete, because their reclaim policy is `Retain`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub check_volumes: Vec<String>,
     /// UIDs of the PVCs that a scale-in has retained, and that an edit has outdated. They are replaced when they are needed again.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub outdated_claims: Vec<String>,

@@ -4,6 +4,9 @@
 //! or expanded manually or automatically. `status.storage` records the settings in order to detect edits.
 
 mod check;
+mod check_volumes;
+
+pub use check_volumes::CheckVolume;
 
 use super::stable::StableObjects;
 use super::{ObserveError, misplaced, read_error};
@@ -24,7 +27,17 @@ use std::collections::BTreeSet;
 const DEFAULT_CLASS_ANNOTATIONS: [&str; 2] =
     ["storageclass.kubernetes.io/is-default-class", "storageclass.beta.kubernetes.io/is-default-class"];
 
-/// Completes `observed.migration`, and returns the next `status.storage`, and what the next check must prove.
+/// The observations about volumes that the planner does not need.
+pub(super) struct ObservedStorage {
+    /// The next `status.storage`.
+    pub status: StorageStatus,
+    /// What the next check must prove.
+    pub successor: Option<build::Successor>,
+    /// The retained volumes of checks.
+    pub check_volumes: Vec<CheckVolume>,
+}
+
+/// Completes `observed.migration`.
 pub(super) async fn observe(
     client: &Client,
     cluster: &KeyValueCluster,
@@ -32,7 +45,7 @@ pub(super) async fn observe(
     stateful_set: Option<&StatefulSet>,
     claims: &[PersistentVolumeClaim],
     stable: &StableObjects,
-) -> Result<(StorageStatus, Option<build::Successor>), ObserveError> {
+) -> Result<ObservedStorage, ObserveError> {
     observed.migration.misplaced = misplaced::misplaced(client, cluster, observed, claims, stable).await?;
     observed.migration.cordoned = misplaced::cordoned(client, observed, claims).await?;
     observed.migration.replaced = replaced(cluster, &observed.volumes, claims);
@@ -46,7 +59,11 @@ pub(super) async fn observe(
     let is_changing = status.changing_since.is_some() || is_moving || observed.volumes.iter().any(is_reused);
     // An invalid size is reported by `validate`.
     let Some(sizes) = Sizes::of(cluster).filter(|_| is_changing || status.check_job.is_some()) else {
-        return Ok((status, None));
+        let check_volumes = match status.check_volumes.is_empty() {
+            true => Vec::new(),
+            false => check_volumes::observe(client, cluster, &mut status).await?.unwrap_or_default(),
+        };
+        return Ok(ObservedStorage { status, successor: None, check_volumes });
     };
     let class = storage_classes(client).await?.map(|classes| TargetClass::of(cluster, classes));
     observed.migration.bytes = sizes.new;
@@ -70,8 +87,8 @@ pub(super) async fn observe(
         true => check::successor(client, cluster, observed, class.as_ref(), stable).await?,
         false => None,
     };
-    status.check_job = check::observe(client, cluster, observed, successor.as_ref()).await?;
-    Ok((status, successor))
+    let check_volumes = check::observe(client, cluster, observed, successor.as_ref(), &mut status).await?;
+    Ok(ObservedStorage { status, successor, check_volumes })
 }
 
 /// Lists the storage classes. The inner error says that the operator may not.

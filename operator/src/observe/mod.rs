@@ -17,6 +17,7 @@ mod unlabelled;
 mod warnings;
 
 pub use jobs::{ObservedJob, ObservedJobs, StallDetector, jobs, limit_ranges};
+pub use migration::CheckVolume;
 pub use node_status::{SilentSince, query_node};
 pub use released::{LeftoverVolumes, unclaimed};
 pub use stable::StableObjects;
@@ -76,6 +77,8 @@ pub struct Snapshot {
     pub storage: StorageStatus,
     /// What the next check of a new volume must prove.
     pub volume_check: Option<build::Successor>,
+    /// The retained volumes that such checks have used.
+    pub check_volumes: Vec<CheckVolume>,
     /// Whether the check for stranded (permanently unreachable) volumes could be completed, regardless of what it found.
     pub volumes_checked: bool,
     /// The `PersistentVolume` of each responding node, by incarnation.
@@ -197,7 +200,7 @@ pub async fn observe(
         released,
         migration: Migration { evicted: evicted.clone().unwrap_or_default(), ..Migration::default() },
     };
-    let (storage, volume_check) =
+    let storage =
         migration::observe(client, cluster, &mut observed, stateful_set.as_ref(), &claims, &stable).await?;
     let has_user_secret_owners =
         stable.user_secret_owners() == Some(&build::user_secret_owners(cluster, &observed.volumes));
@@ -210,8 +213,9 @@ pub async fn observe(
         stateful_set,
         volume_size: objects::volume_size(&claims),
         claims,
-        storage,
-        volume_check,
+        storage: storage.status,
+        volume_check: storage.successor,
+        check_volumes: storage.check_volumes,
         volumes_checked: evicted.is_some(),
         volumes_in_use,
         leftover,

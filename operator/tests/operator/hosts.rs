@@ -1,5 +1,6 @@
 //! Tests the placement of replicas on hosts and zones, and the conditions that report on it.
 
+mod checks;
 mod fleet;
 mod hand_off;
 mod maintenance;

@@ -1,7 +1,7 @@
 //! Tests the replacement of volumes that no longer match the spec. At each replacement, `World` checks that a new volume is available,
 //! and that no other node is down. `observation` tests which volumes count as outdated.
 
-mod observation;
+pub mod observation;
 
 use crate::world::{self, World};
 use annulus_planner::{Action, Observation, Reason, VolumeCheck, plan, plan_repair};

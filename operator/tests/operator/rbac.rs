@@ -5,6 +5,7 @@
 //! used here only to obtain a valid ring.
 
 use crate::fake_api::{ApiServer, UID, granted, owner};
+use crate::migration::observation::check_volumes::retained_volume;
 use crate::world::World;
 use annulus_operator::apply::ActionExecutor;
 use annulus_operator::build::{Defaults, build};
@@ -52,7 +53,13 @@ pub fn store_cluster(server: &ApiServer, cluster: &KeyValueCluster) {
 
 /// Exercises the watches and the requests of a normal reconciliation.
 async fn exercise_controller(server: &ApiServer) {
-    store_cluster(server, &cluster(json!({})));
+    let mut cluster = cluster(json!({}));
+    // A check has left a volume, which the operator reclaims.
+    cluster.status =
+        serde_json::from_value(json!({"storage": {"size": "10Gi", "checkVolumes": ["pvc-1"]}})).unwrap();
+    let volumes = [retained_volume("demo-check-0123456789-x7k2p-data", "1")];
+    server.insert("/api/v1/persistentvolumes", json!({"kind": "List", "metadata": {}, "items": volumes}));
+    store_cluster(server, &cluster);
     // Store an empty Secret that the cluster owns. The operator fills in the credentials, which exercises updating a Secret.
     let secret = "/api/v1/namespaces/default/secrets/demo-peers";
     server.put(secret, "demo-peers", &owner("KeyValueCluster", UID));

@@ -3,30 +3,27 @@
 //! With a provisioner, the pod mounts a temporary volume. Without one, it would use up one of the volumes that an administrator has
 //! prepared, so it only has to run where one of them is available.
 
+use super::check_volumes::{self, CheckVolume, all_volumes};
 use super::{TargetClass, is_moving};
 use crate::build::{self, CLUSTER_UID_LABEL, NewVolume, Successor, VOLUME_CHECK_LABEL};
-use crate::crd::KeyValueCluster;
+use crate::crd::{KeyValueCluster, StorageStatus};
 use crate::observe::affinity::{can_mount, volume_affinity};
 use crate::observe::objects::message_tail;
 use crate::observe::{ObserveError, StableObjects, read_error, warnings};
 use crate::quantity;
 use crate::validate::{NODE_CONTAINER, validate};
 use annulus_planner::{
-    Migration, Observed, Volume, VolumeCheck, free_bytes_needed, next_to_replace, places_to_avoid,
+    CheckOutcome, Crowded, Migration, Observed, Volume, VolumeCheck, free_bytes_needed, next_to_replace,
+    places_to_avoid,
 };
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::{ContainerStateTerminated, NodeSelectorTerm, PersistentVolume, Pod};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use k8s_openapi::jiff::{SignedDuration, Timestamp};
+use k8s_openapi::jiff::Timestamp;
 use kube::api::ListParams;
 use kube::{Api, Client, ResourceExt};
 
 /// Time that a provisioner and an autoscaler get before the check is reported as failing.
-const FAILING_AFTER: SignedDuration = SignedDuration::from_mins(2);
-/// A check that has passed is repeated after this time, because its place may have been taken.
-const PASSED_FOR: SignedDuration = SignedDuration::from_mins(1);
-/// A check whose volume lacks space is repeated after this time, because another host may have more.
-const FAILED_FOR: SignedDuration = SignedDuration::from_mins(5);
+const FAILING_AFTER_SECONDS: u64 = 120;
 const NO_PROVISIONER: &str = "kubernetes.io/no-provisioner";
 
 /// Returns what the check must prove. If it cannot run now, sets its state in `observed` instead. `class` is an error if it cannot pass.
@@ -78,45 +75,62 @@ pub(super) async fn successor(
     }))
 }
 
-/// Sets the state of the check for `successor` in `observed`. Returns the name of the check's Job, as long as one is needed or exists.
+/// Sets the state of the check for `successor` in `observed`. Records the name of the check's Job in `status`, as long as one is needed
+/// or exists. Returns the retained volumes of checks.
 pub(super) async fn observe(
     client: &Client,
     cluster: &KeyValueCluster,
     observed: &mut Observed,
     successor: Option<&Successor>,
-) -> Result<Option<String>, ObserveError> {
+    status: &mut StorageStatus,
+) -> Result<Vec<CheckVolume>, ObserveError> {
     let name = successor.map(|successor| build::volume_check_name(cluster, successor));
     let jobs: Api<Job> = Api::namespaced(client.clone(), &cluster.namespace().unwrap_or_default());
     let selector = format!("{VOLUME_CHECK_LABEL},{CLUSTER_UID_LABEL}={}", cluster.uid().unwrap_or_default());
     let jobs = jobs.list(&ListParams::default().labels(&selector)).await.map_err(read_error("Jobs"))?;
-    let (current, mut obsolete): (Vec<Job>, Vec<Job>) = jobs
+    let (mut current, mut obsolete): (Vec<Job>, Vec<Job>) = jobs
         .into_iter()
         .filter(|job| job.metadata.deletion_timestamp.is_none())
         .partition(|job| job.metadata.name == name);
-    // A temporary node is requested only while the check has passed, and may take long to start.
-    let pods = observed.workload.as_ref().map_or(0, |workload| workload.replicas as usize);
-    let is_node_starting = observed.ring().is_some_and(|ring| ring.members.len() < pods);
-    let migration = &mut observed.migration;
-    // Each repetition of a failed check would leave a retained volume behind.
-    let lifetimes =
-        [(!is_node_starting).then_some(PASSED_FOR), migration.has_disposable_volumes.then_some(FAILED_FOR)];
-    for job in current {
-        match job_state(client, &job, lifetimes.map(|time| time.unwrap_or(SignedDuration::MAX))).await? {
-            Some(state) => migration.check = state,
-            None => obsolete.push(job),
-        }
-    }
-    migration.obsolete_check = obsolete.first().map(|job| (job.name_any(), job.uid().unwrap_or_default()));
-    if let (VolumeCheck::Failing(why), Some(Successor { crowded, .. })) = (&mut migration.check, successor) {
-        for (noun, places) in [("host", &crowded.hosts), ("zone", &crowded.zones)] {
-            if !places.is_empty() {
-                let places = Vec::from_iter(places.iter().cloned()).join(", ");
-                *why =
-                    format!("{why}; to survive the loss of a {noun}, the cluster needs one other than {places}");
+    let is_provisioned = successor.is_some_and(|next| matches!(next.volume, NewVolume::Provisioned { .. }));
+    let will_retain = is_provisioned && !observed.migration.has_disposable_volumes;
+    // The list of all volumes is long, so it is read only if needed. An obsolete Job may have used another class.
+    let retained = match will_retain || !obsolete.is_empty() || !status.check_volumes.is_empty() {
+        true => check_volumes::observe(client, cluster, status).await?,
+        false => Ok(Vec::new()),
+    };
+    if let Some(successor) = successor {
+        let prefix = build::volume_check_prefix(cluster, successor);
+        let own = retained.iter().flatten().find(|volume| will_retain && volume.claim.starts_with(&prefix));
+        observed.migration.retained_check_volume = own.map(|volume| volume.name.clone());
+        let mut state = VolumeCheck::NotStarted;
+        if let Some(job) = current.pop() {
+            match job_state(client, &job, observed).await? {
+                Some(found) => state = with_places_to_avoid(found, &successor.crowded),
+                None => obsolete.push(job),
             }
         }
+        observed.migration.check = match &retained {
+            Err(why) if will_retain => VolumeCheck::Failing(why.clone()),
+            _ => observed.migration.check_state(state),
+        };
     }
-    Ok(name.or(obsolete.first().map(ResourceExt::name_any)))
+    observed.migration.obsolete_check =
+        obsolete.first().map(|job| (job.name_any(), job.uid().unwrap_or_default()));
+    status.check_job = name.or(obsolete.first().map(ResourceExt::name_any));
+    Ok(retained.unwrap_or_default())
+}
+
+/// Adds the crowded places to the message of a failing check.
+fn with_places_to_avoid(state: VolumeCheck, crowded: &Crowded) -> VolumeCheck {
+    let VolumeCheck::Failing(mut why) = state else { return state };
+    for (noun, places) in [("host", &crowded.hosts), ("zone", &crowded.zones)] {
+        if !places.is_empty() {
+            let places = Vec::from_iter(places.iter().cloned()).join(", ");
+            why = format!("{why}; to survive the loss of a {noun}, the cluster needs one other than {places}");
+        }
+    }
+    VolumeCheck::Failing(why)
 }
 
 /// Returns the volumes in use that are to be replaced.
@@ -136,10 +150,9 @@ async fn available_volumes(
     observed: &Observed,
     class: &TargetClass,
 ) -> Result<Result<Vec<PersistentVolume>, VolumeCheck>, ObserveError> {
-    let listed = Api::<PersistentVolume>::all(client.clone()).list(&ListParams::default()).await;
-    let mut volumes = match listed.map_err(read_error("PersistentVolumes")) {
-        Err(error) if error.is_forbidden() => return Ok(Err(VolumeCheck::Failing(error.to_string()))),
-        listed => listed?.items,
+    let mut volumes = match all_volumes(client).await? {
+        Ok(volumes) => volumes,
+        Err(why) => return Ok(Err(VolumeCheck::Failing(why))),
     };
     volumes.retain(|volume| {
         let spec = volume.spec.clone().unwrap_or_default();
@@ -182,41 +195,46 @@ fn places(volumes: &[PersistentVolume]) -> Vec<NodeSelectorTerm> {
 }
 
 /// Returns the state of a check, or `None` if it must be repeated.
-async fn job_state(
-    client: &Client,
-    job: &Job,
-    [passed_for, failed_for]: [SignedDuration; 2],
-) -> Result<Option<VolumeCheck>, ObserveError> {
+async fn job_state(client: &Client, job: &Job, observed: &Observed) -> Result<Option<VolumeCheck>, ObserveError> {
     let (name, namespace) = (job.name_any(), job.namespace().unwrap_or_default());
     let selector = format!("batch.kubernetes.io/controller-uid={}", job.uid().unwrap_or_default());
     let pods = Api::<Pod>::namespaced(client.clone(), &namespace);
     let pods = pods.list(&ListParams::default().labels(&selector)).await.map_err(read_error("pods"))?;
     let pod = pods.into_iter().max_by_key(ResourceExt::creation_timestamp);
-    let is_older = |at: Option<Time>, age| at.is_some_and(|at| Timestamp::now().duration_since(at.0) >= age);
-    let status = job.status.clone().unwrap_or_default();
-    // An injected sidecar may keep the Job from completing.
-    let why = match pod.as_ref().and_then(last_exit) {
-        Some(exit) if exit.exit_code == 0 => {
-            return Ok((!is_older(exit.finished_at, passed_for)).then_some(VolumeCheck::Passed));
-        }
-        _ if status.succeeded > Some(0) => {
-            return Ok((!is_older(status.completion_time, passed_for)).then_some(VolumeCheck::Passed));
-        }
-        Some(_) if is_older(job.creation_timestamp(), failed_for) => return Ok(None),
-        Some(exit) => {
+    let exit = pod.as_ref().and_then(last_exit);
+    let (outcome, seconds) = outcome(job, exit.as_ref(), Timestamp::now());
+    if outcome.has_expired(seconds, observed) {
+        return Ok(None);
+    }
+    let why = match (outcome, pod) {
+        (CheckOutcome::Passed, _) => return Ok(Some(VolumeCheck::Passed)),
+        (CheckOutcome::Failed, pod) => {
             let host = pod.and_then(|pod| pod.spec?.node_name).unwrap_or_default();
-            let why = message_tail(&exit.message.unwrap_or_default());
+            let why = message_tail(&exit.and_then(|exit| exit.message).unwrap_or_default());
             let why = why.trim_start_matches("Error: ");
             return Ok(Some(VolumeCheck::Failing(format!("Job {name} has tried one on {host}: {why}"))));
         }
-        None if !is_older(job.creation_timestamp(), FAILING_AFTER) => return Ok(Some(VolumeCheck::Running)),
-        None => match pod {
-            None => warnings::creation_error(client, job, None).await?,
-            Some(pod) => warnings::ephemeral_volume_error(client, &namespace, &pod.name_any()).await?,
-        },
+        (CheckOutcome::Pending, _) if seconds < FAILING_AFTER_SECONDS => return Ok(Some(VolumeCheck::Running)),
+        (CheckOutcome::Pending, None) => warnings::creation_error(client, job, None).await?,
+        (CheckOutcome::Pending, Some(pod)) => {
+            warnings::ephemeral_volume_error(client, &namespace, &pod.name_any()).await?
+        }
     };
     let why = why.map(|why| format!(": {}", why.trim_end_matches('.'))).unwrap_or_default();
     Ok(Some(VolumeCheck::Failing(format!("Job {name} has not found a place for one{why}"))))
+}
+
+/// Returns the outcome of a Job, and its age in seconds. That of a success counts from its end.
+fn outcome(job: &Job, exit: Option<&ContainerStateTerminated>, now: Timestamp) -> (CheckOutcome, u64) {
+    let status = job.status.clone().unwrap_or_default();
+    let (outcome, since) = match exit {
+        // An injected sidecar may keep the Job from completing.
+        Some(exit) if exit.exit_code == 0 => (CheckOutcome::Passed, exit.finished_at.clone()),
+        _ if status.succeeded > Some(0) => (CheckOutcome::Passed, status.completion_time),
+        Some(_) => (CheckOutcome::Failed, job.creation_timestamp()),
+        None => (CheckOutcome::Pending, job.creation_timestamp()),
+    };
+    (outcome, since.map_or(0, |since| now.duration_since(since.0).as_secs().max(0).unsigned_abs()))
 }
 
 fn last_exit(pod: &Pod) -> Option<ContainerStateTerminated> {

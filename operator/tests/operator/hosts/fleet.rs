@@ -1,8 +1,9 @@
 //! Adds hosts with local volumes to a [`World`], with a scheduler and the eviction API.
 
+use super::checks::Checks;
 use crate::world::World;
 use annulus_planner::{
-    Action, Evictions, HOST_SETTLING_SECONDS, Location, Plan, VolumeCheck, places_to_avoid, plan,
+    Action, Evictions, HOST_SETTLING_SECONDS, Location, Plan, VolumeCheck, places_to_avoid, plan, plan_repair,
 };
 use dynamo::availability::Availability;
 use dynamo::ring::MemberState;
@@ -23,6 +24,10 @@ pub struct Fleet {
     pub first_allowed: u32,
     /// For how many more volumes the scheduler chooses the fullest host instead of the emptiest.
     pub bad_choices: u32,
+    /// The Jobs of the check. Without them, the check has its result at once.
+    pub checks: Option<Checks>,
+    /// The code of an action that fails whenever it is attempted, as under a quota.
+    pub failing_action: Option<&'static str>,
     /// The host of each volume, by its UID.
     volumes: BTreeMap<String, u32>,
     /// The UIDs of the pods that have been scheduled.
@@ -39,18 +44,18 @@ impl Fleet {
         let mut world = World::new(replicas, seed);
         (world.desired.moves_volumes, world.desired.rebuilds_after_eviction) = (true, true);
         world.desired.replace_after_seconds = 1800;
-        let (hosts, (draining, tainted, is_file_system_full, first_allowed, bad_choices, volumes, scheduled)) =
-            ((0..hosts).map(|host| (host, false)).collect(), Default::default());
         let mut fleet = Self {
             world,
-            hosts,
-            draining,
-            tainted,
-            is_file_system_full,
-            first_allowed,
-            bad_choices,
-            volumes,
-            scheduled,
+            hosts: (0..hosts).map(|host| (host, false)).collect(),
+            draining: BTreeSet::new(),
+            tainted: BTreeSet::new(),
+            is_file_system_full: false,
+            first_allowed: 0,
+            bad_choices: 0,
+            checks: None,
+            failing_action: None,
+            volumes: BTreeMap::new(),
+            scheduled: BTreeSet::new(),
         };
         fleet.settle();
         fleet
@@ -88,7 +93,11 @@ impl Fleet {
     pub fn tick(&mut self) -> Plan {
         self.schedule();
         let (observed, unavailable) = (self.world.observe(), self.unavailable());
-        let plan = plan(&self.world.desired, &observed, HashKey([0; 16]));
+        let mut plan = plan(&self.world.desired, &observed, HashKey([0; 16]));
+        if let Some(failed) = plan.action.take_if(|action| Some(action.code()) == self.failing_action) {
+            plan.action = plan_repair(&self.world.desired, &observed, Some(&failed)).action;
+        }
+        self.checks.iter_mut().for_each(|checks| checks.advance(plan.action.as_ref()));
         plan.action.iter().for_each(|action| self.check(action));
         self.evict();
         let plan = self.world.execute(plan, &observed);
@@ -202,5 +211,6 @@ impl Fleet {
             !self.is_file_system_full && self.open_hosts().any(|host| !crowded.contains(&host.to_string()));
         self.world.migration.check =
             if has_place { VolumeCheck::Passed } else { VolumeCheck::Failing("no host".to_owned()) };
+        self.checks.iter_mut().for_each(|checks| checks.observe(&mut self.world));
     }
 }

@@ -1,6 +1,7 @@
 //! Tests which volumes the operator finds outdated or misplaced, with a fake API server.
 
 mod check;
+pub mod check_volumes;
 
 use crate::fake_api::{ApiServer, UID, owner};
 use crate::rbac::{cluster, defaults};

@@ -69,6 +69,24 @@ async fn result_of_a_check_is_reported_and_expires() {
     }
 }
 
+#[tokio::test]
+async fn check_whose_pod_never_starts_is_repeated() {
+    let mut fixture = Fixture::new(&json!({}), ["slow", "10Gi", "10Gi"]);
+    let name = fixture.edit(json!({"storageClassName": "fast"})).await.storage.check_job.unwrap();
+    let failing = VolumeCheck::Failing(format!("Job {name} has not found a place for one"));
+    for pods in [json!([]), json!([{"metadata": {"name": "check"}}])] {
+        fixture.server.insert("/api/v1/namespaces/default/pods", list(pods));
+        for (minutes, expected) in [(1, &VolumeCheck::Running), (14, &failing), (16, &VolumeCheck::NotStarted)] {
+            let at = (Timestamp::now() - SignedDuration::from_mins(minutes)).to_string();
+            let metadata = json!({"name": name, "namespace": "default", "uid": "7", "creationTimestamp": at});
+            fixture.server.insert("/apis/batch/v1/namespaces/default/jobs", list(json!([{"metadata": metadata}])));
+            let migration = fixture.reconcile().await.observed.migration;
+            assert_eq!(migration.check, *expected);
+            assert_eq!(migration.obsolete_check.is_some(), *expected == VolumeCheck::NotStarted);
+        }
+    }
+}
+
 /// With a driver that ignores `fsGroup`, an init container makes the volume writable.
 #[tokio::test]
 async fn check_runs_the_init_containers_that_prepare_the_volume() {

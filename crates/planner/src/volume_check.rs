@@ -1,0 +1,57 @@
+//! Decides when the [check](VolumeCheck) of a new volume is repeated.
+//!
+//! A result expires, because the hosts change. But each run provisions a volume, which a storage class may retain. A check is therefore
+//! not repeated while its last volume is [retained](Migration::retained_check_volume), so each replacement leaves at most one behind.
+
+use super::{Migration, Observed, VolumeCheck};
+
+/// The place of a check that has passed may have been taken after this time.
+const PASSED_SECONDS_MAX: u64 = 60;
+/// After this time, a check that has failed tries another volume, perhaps on another host.
+const FAILED_SECONDS_MAX: u64 = 5 * 60;
+/// After this time, a pod that has not started gives up its volume, which may be where the pod cannot run. The time is long, because a
+/// repetition also interrupts a slow provisioner.
+const PENDING_SECONDS_MAX: u64 = 15 * 60;
+
+/// How far the Job of a check has got.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CheckOutcome {
+    /// Its container has not run yet.
+    Pending,
+    /// Its container has succeeded.
+    Passed,
+    /// Its container has failed.
+    Failed,
+}
+
+impl CheckOutcome {
+    /// Whether the Job must be deleted, so that the check is repeated. `seconds` is the time since the check has passed, or else since
+    /// the Job was created.
+    #[must_use]
+    pub fn has_expired(self, seconds: u64, observed: &Observed) -> bool {
+        // A temporary node is requested only while the check has passed, and may take long to start.
+        let pods = observed.workload.as_ref().map_or(0, |workload| workload.replicas as usize);
+        let is_node_starting = observed.ring().is_some_and(|ring| ring.members.len() < pods);
+        let is_old = match self {
+            Self::Pending => seconds >= PENDING_SECONDS_MAX,
+            Self::Passed => seconds >= PASSED_SECONDS_MAX && !is_node_starting,
+            Self::Failed => seconds >= FAILED_SECONDS_MAX,
+        };
+        is_old && observed.migration.retained_check_volume.is_none()
+    }
+}
+
+impl Migration {
+    /// Returns the state of the check, given the state of its Job. Without a Job, that is [`VolumeCheck::NotStarted`].
+    #[must_use]
+    pub fn check_state(&self, job: VolumeCheck) -> VolumeCheck {
+        let Some(volume) = &self.retained_check_volume else { return job };
+        let obstacle =
+            format!("the check is not repeated while PersistentVolume {volume} of its last run is retained");
+        match job {
+            VolumeCheck::NotStarted => VolumeCheck::Failing(obstacle),
+            VolumeCheck::Failing(why) => VolumeCheck::Failing(format!("{why}; {obstacle}")),
+            VolumeCheck::Running | VolumeCheck::Passed => job,
+        }
+    }
+}

@@ -1,0 +1,62 @@
+//! Finds the `PersistentVolumes` that checks have used, and that have the reclaim policy `Retain`. Such a volume outlives its Job, and
+//! takes up the capacity that the check has found for a node.
+
+use crate::build;
+use crate::crd::{KeyValueCluster, StorageStatus};
+use crate::observe::{ObserveError, read_error};
+use k8s_openapi::api::core::v1::PersistentVolume;
+use kube::api::ListParams;
+use kube::{Api, Client, ResourceExt};
+
+/// A retained volume that is or was bound to the claim of a check.
+#[derive(Clone, Debug)]
+pub struct CheckVolume {
+    /// Name of the `PersistentVolume`.
+    pub name: String,
+    /// For compare-and-swap.
+    pub resource_version: String,
+    /// Name of the claim.
+    pub claim: String,
+    /// Whether it was provisioned for that claim, and so has no data. A claim may also bind a volume that existed before.
+    pub is_empty: bool,
+}
+
+/// Lists all `PersistentVolumes`. The inner error says that the operator may not.
+pub(super) async fn all_volumes(client: &Client) -> Result<Result<Vec<PersistentVolume>, String>, ObserveError> {
+    let listed = Api::<PersistentVolume>::all(client.clone()).list(&ListParams::default()).await;
+    match listed.map_err(read_error("PersistentVolumes")) {
+        Err(error) if error.is_forbidden() => Ok(Err(error.to_string())),
+        listed => Ok(Ok(listed?.items)),
+    }
+}
+
+/// Returns the retained volumes of the cluster's checks, and records their names in `status`. The inner error says that the operator may
+/// not list them.
+pub(super) async fn observe(
+    client: &Client,
+    cluster: &KeyValueCluster,
+    status: &mut StorageStatus,
+) -> Result<Result<Vec<CheckVolume>, String>, ObserveError> {
+    let volumes = match all_volumes(client).await? {
+        Ok(volumes) => volumes,
+        Err(why) => return Ok(Err(why)),
+    };
+    let found: Vec<CheckVolume> = volumes.iter().filter_map(|volume| check_volume(cluster, volume)).collect();
+    status.check_volumes = found.iter().map(|volume| volume.name.clone()).collect();
+    Ok(Ok(found))
+}
+
+fn check_volume(cluster: &KeyValueCluster, volume: &PersistentVolume) -> Option<CheckVolume> {
+    let spec = volume.spec.as_ref()?;
+    let claim = spec.claim_ref.as_ref().filter(|claim| claim.namespace == cluster.namespace())?;
+    let claim_name = claim.name.clone().filter(|name| build::is_volume_check_claim(cluster, name))?;
+    let name = volume.name_any();
+    // A provisioner names a volume after the UID of its claim, which nobody knows before that claim exists.
+    let is_empty = claim.uid.as_ref().is_some_and(|uid| name.ends_with(&format!("-{uid}")));
+    (spec.persistent_volume_reclaim_policy.as_deref() == Some("Retain")).then(|| CheckVolume {
+        name,
+        resource_version: volume.resource_version().unwrap_or_default(),
+        claim: claim_name,
+        is_empty,
+    })
+}
