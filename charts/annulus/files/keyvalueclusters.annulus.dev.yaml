@@ -397,8 +397,9 @@ spec:
                 type: string
               jobResources:
                 description: |-
-                  Compute resources of the archiver, and of backup and restore Jobs. Default: the limits of the nodes, and requests of 100m CPU
-                  and 256Mi memory, or as much more as a LimitRange of the namespace demands.
+                  Compute resources of the archiver, of backup and restore Jobs, and of the check of a new volume, unless its node moves to another
+                  host. Default: the limits of the nodes, and requests of 100m CPU and 256Mi memory, or as much more as a LimitRange of the
+                  namespace demands.
                 nullable: true
                 properties:
                   claims:

@@ -123,8 +123,9 @@ pub struct KeyValueClusterSpec {
             .message("spec.resources.limits.memory must be at least 256Mi, the minimum for a node; raise the limit, or remove it")
     )]
     pub resources: Option<ResourceRequirements>,
-    /// Compute resources of the archiver, and of backup and restore Jobs. Default: the limits of the nodes, and requests of 100m CPU
-    /// and 256Mi memory, or as much more as a LimitRange of the namespace demands.
+    /// Compute resources of the archiver, of backup and restore Jobs, and of the check of a new volume, unless its node moves to another
+    /// host. Default: the limits of the nodes, and requests of 100m CPU and 256Mi memory, or as much more as a LimitRange of the
+    /// namespace demands.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub job_resources: Option<ResourceRequirements>,
     /// Settings of the client Service. By default, it is reachable only from inside Kubernetes.
