@@ -193,9 +193,7 @@ impl Stream {
 
 /// Returns a server's replication ID and offset.
 async fn replication_state(link: &mut Link) -> Result<(String, u64), SourceError> {
-    let info = ServerInfo::query(link).await?;
-    let missing = || SourceError::Refused(String::from("INFO reports no replication ID or offset"));
-    info.replication_id.zip(info.offset).ok_or_else(missing)
+    ServerInfo::query(link).await?.replication_state()
 }
 
 /// Acts as a replica on `link`, until the connection fails.

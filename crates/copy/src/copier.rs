@@ -7,8 +7,12 @@
 //! An administrator stops the applications, and then requests the *cutover*. The migration waits for replicas to catch up, and
 //! completes all passes. It then takes the servers' final offsets, copies the changes up to those offsets, and finishes.
 
+mod report;
+
+pub use report::equality;
+
 use super::changes::ChangeQueue;
-use super::cutover::{CHANNEL, CUTOVER_KEY, CUTOVER_MESSAGE};
+use super::cutover::CUTOVER_KEY;
 use super::key_queue::KeyQueue;
 use super::libraries::Libraries;
 use super::link::SourceError;
@@ -16,7 +20,7 @@ use super::skipped_keys::SkippedKeys;
 use super::source::{Cursor, Source};
 use super::target::{self, SyncOutcome};
 use super::values::SourceValue;
-use annulus_backup::{Progress, Skipped};
+use annulus_backup::Progress;
 use annulus_redis::dataset::{self, Key};
 use annulus_redis::store::KeyValue;
 use std::collections::HashMap;
@@ -35,8 +39,6 @@ const VERIFY_DELAY: Duration = Duration::from_secs(1);
 /// Otherwise, a collection that changes constantly would starve the other keys.
 const SLOW_WRITE: Duration = Duration::from_millis(200);
 const THROTTLE_FACTOR: u32 = 20;
-/// Replication lag above which the migration is reported as falling behind. A cutover would take at least this long.
-const LAG_THRESHOLD: Duration = Duration::from_secs(5);
 /// Number of times that an unchanged key may fail verification before it is skipped.
 const MISMATCHES_MAX: u32 = 10;
 /// Maximum number of keys for which failed verifications are counted.
@@ -57,10 +59,10 @@ const TOO_MANY_SKIPPED: &str = "there were too many skipped keys to track";
 
 /// A scan over all keys.
 enum Pass {
-    /// Scans the source's keys. `compare` is set if the cluster may already have some of them.
-    Source { cursor: Cursor, compare: bool },
+    /// Scans the source's keys. A full comparison has a reason, and the initial load has none.
+    Source { cursor: Cursor, comparison_reason: Option<String> },
     /// Scans the cluster's keys, to find those that the source no longer has.
-    Target { position: u64 },
+    Target { position: u64, comparison_reason: String },
 }
 
 /// The stage of the cutover.
@@ -88,8 +90,6 @@ pub struct Copier {
     counts_mismatches: bool,
     pass: Option<Pass>,
     pass_started: Instant,
-    /// Why the current pass is needed, if it is a full comparison.
-    pass_reason: String,
     /// Why another full comparison must follow this pass, if one must.
     next_comparison: Option<String>,
     cutover: Cutover,
@@ -134,9 +134,11 @@ impl Copier {
             unverified: KeyQueue::new(QUEUE_BYTES_MAX),
             mismatches: HashMap::new(),
             counts_mismatches: false,
-            pass: Some(Pass::Source { cursor: Cursor::default(), compare: !is_cluster_empty }),
+            pass: Some(Pass::Source {
+                cursor: Cursor::default(),
+                comparison_reason: (!is_cluster_empty).then(|| String::from(FIRST_COMPARISON)),
+            }),
             pass_started: Instant::now(),
-            pass_reason: String::new(),
             next_comparison: None,
             cutover: Cutover::NotRequested,
             once,
@@ -209,7 +211,7 @@ impl Copier {
             // A pass finds the missed changes. An interrupted pass also starts over, because its cursor is invalid if the source has
             // restarted.
             let is_initial_load =
-                matches!(self.pass, Some(Pass::Source { compare: false, .. })) && self.scanned_keys == 0;
+                matches!(self.pass, Some(Pass::Source { comparison_reason: None, .. })) && self.scanned_keys == 0;
             self.start_pass((!is_initial_load).then(|| String::from(RECONNECTED)));
         }
         self.progress.update(|report| report.keys_total = Some(source_keys));
@@ -295,13 +297,11 @@ impl Copier {
 
     /// Starts a full comparison for the given reason, or without one, the initial load.
     fn start_pass(&mut self, comparison_reason: Option<String>) {
-        let compare = comparison_reason.is_some();
-        self.pass = Some(Pass::Source { cursor: Cursor::default(), compare });
-        self.pass_reason = comparison_reason.unwrap_or_default();
+        self.next_comparison = comparison_reason.is_none().then(|| String::from(FIRST_COMPARISON));
+        self.pass = Some(Pass::Source { cursor: Cursor::default(), comparison_reason });
         self.pass_started = Instant::now();
         self.scanned_keys = 0;
         self.skipped.start_pass();
-        self.next_comparison = (!compare).then(|| String::from(FIRST_COMPARISON));
         // Keys may move between servers during the pass, so the final offsets must be taken after it.
         if self.is_cutover_requested() {
             self.cutover = Cutover::Requested;
@@ -312,33 +312,34 @@ impl Copier {
     async fn advance_pass(&mut self, source: &mut Source) -> Result<bool, SourceError> {
         match self.pass.take() {
             None => return Ok(false),
-            Some(Pass::Source { mut cursor, compare }) => {
+            Some(Pass::Source { mut cursor, comparison_reason }) => {
                 let page = source.scan(&mut cursor).await;
                 // Put the pass back before checking for an error, so that the pass is not forgotten if the connection has failed.
-                self.pass = Some(Pass::Source { cursor, compare });
+                self.pass = Some(Pass::Source { cursor, comparison_reason: comparison_reason.clone() });
                 match page? {
                     None => {
                         self.has_read_all_keys = true;
                         self.skipped.finish_pass();
-                        self.pass = compare.then_some(Pass::Target { position: 0 });
+                        self.pass = comparison_reason
+                            .map(|comparison_reason| Pass::Target { position: 0, comparison_reason });
                     }
                     Some(keys) => {
                         self.scanned_keys += keys.len() as u64;
                         for keys in keys.chunks(source.batch_size()) {
-                            self.copy(source, keys.to_vec(), compare).await?;
+                            self.copy(source, keys.to_vec(), comparison_reason.is_some()).await?;
                         }
                     }
                 }
             }
-            Some(Pass::Target { position }) => {
-                self.pass = Some(Pass::Target { position });
+            Some(Pass::Target { position, comparison_reason }) => {
+                self.pass = Some(Pass::Target { position, comparison_reason: comparison_reason.clone() });
                 match dataset::scan_keys(&*self.store, position).await {
                     Err(error) => self.failure = Some(cluster_failure(error.to_string())),
                     Ok(page) => {
                         let missing = source.missing(page.keys).await?;
                         // Copying a key that the source lacks deletes it from the cluster.
                         self.queue(missing);
-                        self.pass = page.next.map(|position| Pass::Target { position });
+                        self.pass = page.next.map(|position| Pass::Target { position, comparison_reason });
                     }
                 }
             }
@@ -373,7 +374,7 @@ impl Copier {
     }
 
     async fn write(&mut self, values: Vec<(Key, SourceValue)>, compare: bool) {
-        let is_initial_load = matches!(self.pass, Some(Pass::Source { compare: false, .. }));
+        let is_initial_load = matches!(self.pass, Some(Pass::Source { comparison_reason: None, .. }));
         let limit = |(key, value): (Key, _)| self.limit_mismatches(&key, value).map(|value| (key, value));
         let values = values.into_iter().filter_map(limit).collect();
         for (key, outcome) in target::write(&self.store, values, compare).await {
@@ -450,55 +451,8 @@ impl Copier {
         }
         Ok(())
     }
-
-    /// Updates the progress report.
-    fn report_progress(&self, source: &Source) {
-        let skipped = self.skipped.summary(&self.libraries.skipped());
-        let changes = self.changes.lock();
-        let age = changes.age(Instant::now());
-        let backlog = format!("{} changes pending, the oldest for {age:.1?}", changes.len());
-        drop(changes);
-        let inconsistency = source.topology.inconsistency().map(|inconsistency| inconsistency.to_string());
-        let activity = match (self.failure.clone().or(inconsistency), &self.pass) {
-            (Some(problem), _) => problem,
-            (_, Some(Pass::Source { compare: false, .. })) => String::from("copying"),
-            (_, Some(_)) => format!("comparing all keys, because {}", self.pass_reason),
-            _ if self.is_cutover_requested() => {
-                format!("finishing; {} keys left to compare", self.unverified.len())
-            }
-            _ if age > LAG_THRESHOLD => {
-                String::from("all keys were compared, but they change faster than they are copied")
-            }
-            _ if !skipped.is_empty() && !self.may_skip => String::from(
-                "a cutover would fail. Correct or delete the skipped keys at the source, or accept their loss with --allow-skipped-keys (on Kubernetes, spec.restore.allowSkippedKeys)",
-            ),
-            _ => format!("{}. {}", equality(&skipped), cutover_instructions(source)),
-        };
-        self.progress.update(|report| {
-            report.message = format!("{activity}; {backlog}");
-            report.skipped = skipped;
-            if self.pass.is_some() {
-                report.keys = self.scanned_keys;
-            }
-        });
-    }
 }
 
 fn cluster_failure(why: String) -> String {
     format!("the cluster does not accept all keys: {why}")
-}
-
-fn cutover_instructions(source: &Source) -> String {
-    let key = format!("SET {CUTOVER_KEY} 1 EX 3600");
-    let commands = if source.receives_cutover_message() {
-        format!("{key}, or PUBLISH {CHANNEL} {CUTOVER_MESSAGE},")
-    } else {
-        key
-    };
-    format!("To switch, stop the applications, and then {commands} at the source's primary")
-}
-
-/// Describes a cluster that has received all changes.
-pub fn equality(skipped: &Skipped) -> &'static str {
-    if skipped.is_empty() { "all keys are equal" } else { "all keys except the skipped ones are equal" }
 }

@@ -51,6 +51,12 @@ pub struct Endpoint {
 }
 
 impl ServerInfo {
+    /// Returns the replication ID and the offset. Fails if the server does not report both.
+    pub fn replication_state(&self) -> Result<(String, u64), SourceError> {
+        let missing = || SourceError::Refused(String::from("INFO reports no replication ID or offset"));
+        self.replication_id.clone().zip(self.offset).ok_or_else(missing)
+    }
+
     pub async fn query(link: &mut Link) -> Result<Self, SourceError> {
         let mut requests = Requests::default();
         requests.add(&[b"INFO", b"server"]);
@@ -122,9 +128,7 @@ impl Endpoint {
 
     /// Connects to the primary of this server, which is a replica with the given `info`.
     pub async fn connect_to_primary(&self, info: &ServerInfo) -> Result<Link, SourceError> {
-        if info.replication_id.is_none() || info.offset.is_none() {
-            return Err(SourceError::Refused(String::from("INFO reports no replication ID or offset")));
-        }
+        info.replication_state()?;
         let error = match self.follow_chain(info).await {
             Ok(link) => return Ok(link),
             Err(error) => error,
