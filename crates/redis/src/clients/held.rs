@@ -4,8 +4,9 @@
 //! abandoned writes alone can keep a node overloaded. Refusing some writes of a connection would break their order. A held
 //! connection has executed nothing, so it can be refused as a whole.
 //!
-//! The kernel hands out the oldest connections first, so after an overload it has thousands whose clients have given up. If the node
-//! executed their requests, it would never reach a connection in time. It therefore keeps checking new connections for a while.
+//! Further connections wait in the kernel, which hands out the oldest first. After a long overload, that *backlog* has thousands whose
+//! clients have given up. If the node executed their requests, it would never reach a connection in time. It therefore keeps checking
+//! new connections for a while after it has had a backlog. At other times, a client may close its connection without reading.
 
 use super::admission::Admission;
 use super::{ClientIo, Endpoints};
@@ -17,7 +18,7 @@ use tokio::time::Instant;
 const REVIEW_INTERVAL: Duration = Duration::from_millis(100);
 /// Otherwise a connection is held only until the runtime has noticed whether its client has closed it.
 const CHECK_TIME: Duration = Duration::from_millis(1);
-/// How long after an overload new connections are still checked.
+/// How long after a backlog new connections are still checked.
 const AFTERMATH: Duration = Duration::from_secs(5);
 /// A connection is refused after this long, which is before a client with the recommended timeout gives up.
 const HOLD_MAX: Duration = Duration::from_secs(4);
@@ -33,8 +34,8 @@ const BUSY_REFUSALS_MIN: usize = 4;
 pub(crate) struct HeldConnections<IO> {
     /// The oldest first.
     connections: VecDeque<(IO, Endpoints, Instant)>,
-    /// When the overload was last seen.
-    overloaded_at: Option<Instant>,
+    /// When the node last held `HELD_MAX` connections, had no room for their requests, and had to keep some of them waiting.
+    backlog_seen_at: Option<Instant>,
     pub(crate) next_review: Instant,
 }
 
@@ -46,7 +47,7 @@ pub(crate) struct Review<IO> {
 
 impl<IO: ClientIo> HeldConnections<IO> {
     pub(crate) fn new() -> Self {
-        Self { connections: VecDeque::new(), overloaded_at: None, next_review: Instant::now() }
+        Self { connections: VecDeque::new(), backlog_seen_at: None, next_review: Instant::now() }
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -57,10 +58,14 @@ impl<IO: ClientIo> HeldConnections<IO> {
         self.connections.len() >= HELD_MAX
     }
 
+    fn is_in_aftermath(&self) -> bool {
+        self.backlog_seen_at.is_some_and(|at| at.elapsed() < AFTERMATH)
+    }
+
     /// Holds a new connection, or returns it if it can be served at once.
     pub(crate) fn hold(&mut self, io: IO, endpoints: Endpoints, admission: &Admission) -> Option<IO> {
         if self.is_empty() {
-            if admission.vacancies() > 0 && self.overloaded_at.is_none_or(|at| at.elapsed() >= AFTERMATH) {
+            if admission.vacancies() > 0 && !self.is_in_aftermath() {
                 return Some(io);
             }
             self.schedule_review(admission);
@@ -71,30 +76,88 @@ impl<IO: ClientIo> HeldConnections<IO> {
 
     /// Only a node without waiting requests has the time to work off the kernel's connections.
     fn schedule_review(&mut self, admission: &Admission) {
-        let is_busy = admission.has_queue();
-        self.next_review = Instant::now() + if is_busy { REVIEW_INTERVAL } else { CHECK_TIME };
-        self.overloaded_at = self.overloaded_at.max(is_busy.then(Instant::now));
+        self.next_review = Instant::now() + if admission.has_queue() { REVIEW_INTERVAL } else { CHECK_TIME };
     }
 
     /// Admits one connection for each vacancy, and at least one. The newest are preferred, because their clients will wait the longest
-    /// for a reply. Refuses those that their clients have closed, a busy node only a few.
+    /// for a reply. Refuses those whose clients seem to have given up, a busy node only a few.
     pub(crate) fn review(&mut self, admission: &Admission) -> Review<IO> {
-        let (mut admitted, mut refused, vacancies) = (Vec::new(), Vec::new(), admission.vacancies());
-        let (all_fit, now) = (self.connections.len() <= vacancies, Instant::now());
+        let now = Instant::now();
+        let was_full = self.is_full();
+        let vacancies = admission.vacancies();
+        let all_fit = self.connections.len() <= vacancies;
+        let is_overloaded = !all_fit || self.is_in_aftermath();
+        let (mut admitted, mut refused) = (Vec::new(), Vec::new());
         let affordable = (vacancies / VACANCIES_PER_REFUSAL).max(BUSY_REFUSALS_MIN);
         let refusals_max = if admission.has_queue() { affordable } else { HELD_MAX };
         for (io, endpoints, since) in std::mem::take(&mut self.connections).into_iter().rev() {
-            let is_closed = io.is_read_closed();
-            if (is_closed && refused.len() < refusals_max) || (!all_fit && now - since >= HOLD_MAX) {
+            let has_given_up = is_overloaded && io.is_read_closed();
+            if (has_given_up && refused.len() < refusals_max) || (!all_fit && now - since >= HOLD_MAX) {
                 refused.push(io);
-            } else if !is_closed && admitted.len() < vacancies.max(1) {
+            } else if !has_given_up && admitted.len() < vacancies.max(1) {
                 admitted.push((io, endpoints));
             } else {
                 self.connections.push_front((io, endpoints, since));
             }
         }
+        if was_full && !all_fit && !self.is_empty() {
+            self.backlog_seen_at = Some(now);
+        }
         self.schedule_review(admission);
         admitted.reverse();
         Review { admitted, refused }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tokio::io::DuplexStream;
+
+    /// A connection whose client has closed it without reading.
+    impl ClientIo for DuplexStream {
+        fn is_read_closed(&self) -> bool {
+            true
+        }
+    }
+
+    /// Lets new connections arrive, and reviews them. Returns how many are served.
+    async fn serve_interval(
+        held: &mut HeldConnections<DuplexStream>,
+        admission: &Admission,
+        arrivals: usize,
+    ) -> usize {
+        let mut served = 0;
+        for _ in 0..arrivals {
+            if !held.is_full() {
+                served += held.hold(tokio::io::duplex(1).0, Endpoints::default(), admission).iter().len();
+            }
+        }
+        tokio::time::advance(REVIEW_INTERVAL).await;
+        served + held.review(admission).admitted.len()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn refusals_end_after_a_backlog_although_requests_still_wait_for_their_turn() {
+        for arrivals in [1, 10, HELD_MAX] {
+            // The node finishes 200 requests per second, so its queue has room for that many.
+            let admission = Admission::default();
+            let permits = admission.acquire(20).unwrap();
+            (0..permits.count).for_each(|_| admission.release(permits));
+            admission.adjust(Some(Duration::ZERO));
+            let permits = admission.acquire(1000).unwrap();
+            let _turns = Vec::from_iter((0..200).map(|_| admission.acquire(1)));
+            let mut held = HeldConnections::new();
+            assert_eq!(serve_interval(&mut held, &admission, HELD_MAX).await, 0);
+
+            (0..permits.count).for_each(|_| admission.release(permits));
+            assert!(admission.has_queue());
+            let started = Instant::now();
+            while serve_interval(&mut held, &admission, arrivals).await == 0 {
+                assert!(started.elapsed() < AFTERMATH, "the node still refuses {arrivals} connections at a time");
+            }
+            assert_eq!(started.elapsed(), AFTERMATH);
+            assert_eq!(serve_interval(&mut held, &admission, arrivals).await, arrivals);
+        }
     }
 }

@@ -43,6 +43,15 @@ async fn send_and_close(mut connection: TcpStream, requests: &str) -> String {
     replies
 }
 
+/// Connects, sends requests, and closes the sending side, all before the server can run.
+fn send_without_waiting(server: &TestServer, requests: &str) -> TcpStream {
+    let mut connection = std::net::TcpStream::connect(server.address).unwrap();
+    std::io::Write::write_all(&mut connection, requests.as_bytes()).unwrap();
+    connection.shutdown(std::net::Shutdown::Write).unwrap();
+    connection.set_nonblocking(true).unwrap();
+    TcpStream::from_std(connection).unwrap()
+}
+
 async fn until_a_request_waits(server: &TestServer) {
     while server.metrics().contains("annulus_admission_wait_seconds 0.0\n") {
         sleep(Duration::from_millis(10)).await;
@@ -95,12 +104,7 @@ async fn dependent_writes_of_a_client_that_gives_up_wait_only_once() {
 async fn new_connection_that_gives_up_executes_nothing_and_a_patient_one_is_admitted() {
     let server = limited_server().await;
     let occupying = occupy(&server, 2 * LIMIT);
-    // The server cannot run until this connection is closed.
-    let mut impatient = std::net::TcpStream::connect(server.address).unwrap();
-    std::io::Write::write_all(&mut impatient, sets(3).as_bytes()).unwrap();
-    impatient.shutdown(std::net::Shutdown::Write).unwrap();
-    impatient.set_nonblocking(true).unwrap();
-    exchange(&mut TcpStream::from_std(impatient).unwrap(), b"", "-OVERLOADED").await;
+    exchange(&mut send_without_waiting(&server, &sets(3)), b"", "-OVERLOADED").await;
     let mut patient = open(&server).await;
     occupying.await;
     exchange(&mut patient, b"DBSIZE\r\n", ":0\r\n").await;
@@ -110,14 +114,26 @@ async fn new_connection_that_gives_up_executes_nothing_and_a_patient_one_is_admi
 async fn connection_that_has_given_up_is_refused_even_if_the_overload_has_just_ended() {
     let server = limited_server().await;
     let occupying = occupy(&server, 2 * LIMIT);
-    let mut patient = open(&server).await;
+    // These are more than the server holds, so that some wait in the kernel.
+    let mut backlog: Vec<_> = (0..40).map(|_| send_without_waiting(&server, &sets(3))).collect();
+    while server.front_metrics.rejected_connections.load(SeqCst) == 0 {
+        sleep(Duration::from_millis(10)).await;
+    }
     occupying.await;
-    let mut impatient = std::net::TcpStream::connect(server.address).unwrap();
-    std::io::Write::write_all(&mut impatient, sets(3).as_bytes()).unwrap();
-    impatient.shutdown(std::net::Shutdown::Write).unwrap();
-    impatient.set_nonblocking(true).unwrap();
-    exchange(&mut TcpStream::from_std(impatient).unwrap(), b"", "-OVERLOADED").await;
-    exchange(&mut patient, b"DBSIZE\r\n", ":0\r\n").await;
+    for connection in &mut backlog {
+        exchange(connection, b"", "-OVERLOADED").await;
+    }
+    exchange(&mut send_without_waiting(&server, &sets(3)), b"", "-OVERLOADED").await;
+    exchange(&mut open(&server).await, b"DBSIZE\r\n", ":0\r\n").await;
+}
+
+#[tokio::test]
+async fn client_that_closes_without_reading_is_served_again_after_a_brief_stall() {
+    let server = limited_server().await;
+    let occupying = occupy(&server, 2 * LIMIT);
+    open(&server).await;
+    occupying.await;
+    exchange(&mut send_without_waiting(&server, &sets(1)), b"", "+OK\r\n").await;
 }
 
 #[tokio::test]
