@@ -192,6 +192,12 @@ impl WriteQuorum {
         members
     }
 
+    /// Returns whether the quorum is sloppy, so that a hint on a fallback can replace a member's copy.
+    #[must_use]
+    pub fn counts_hints(&self) -> bool {
+        self.sloppy
+    }
+
     /// Returns whether the write can succeed only with hints, because too many members of some list have failed.
     #[must_use]
     pub fn needs_hints(&self) -> bool {

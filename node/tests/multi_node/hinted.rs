@@ -2,7 +2,7 @@
 
 use super::cluster::{Cluster, incarnation, wait_until, wall_ms, with_value};
 use super::partitions::SETTLING_TIME;
-use super::virtual_time::{VirtualRing, query};
+use super::virtual_time::{VirtualRing, command, query};
 use annulus_node::config::Limits;
 use annulus_replication::replica::storage_key;
 use annulus_replication::storage::{DiskSpace, Engine, Keyspace, Mutation, ScanRange};
@@ -98,6 +98,24 @@ async fn hint_that_a_quorum_needs_remains_until_it_fits_into_a_reserve() {
     assert_eq!(copies_and_hints(&ring).await, [1, 2]);
     (0..5).for_each(|node| set_free(&ring, node, if node == first { 5500 } else { 4500 }));
     assert_eq!(copies_and_hints(&ring).await, [2, 0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn write_that_fails_on_full_disks_stays_out_of_their_reserves() {
+    // Either there is no fallback, or its hints do not count.
+    for (nodes, sloppy) in [(3, true), (5, false)] {
+        let mut ring = VirtualRing::with_quorums(nodes, 16, Quorums { n: 3, r: 2, w: 2, sloppy });
+        ring.limits.disk_reserve_bytes = 8000;
+        (0..nodes).for_each(|node| set_free(&ring, node, 1 << 20));
+        ring.start().await;
+        let [full @ .., coordinator] = ring.replicas("key");
+        full.into_iter().for_each(|node| set_free(&ring, node, 5500));
+        let mut client = ring.client(coordinator).await;
+        assert!(command("SET key value").exec_async(&mut client).await.is_err());
+        // A read tries to copy the value to a majority too.
+        query::<()>(&mut client, "GET key").await;
+        assert_eq!(copies_and_hints(&ring).await, [1, 0], "{nodes} nodes");
+    }
 }
 
 /// The operator may have replaced the volume with the other copy meanwhile.

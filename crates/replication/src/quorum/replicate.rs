@@ -65,6 +65,8 @@ struct State {
     failures: Vec<(MemberIndex, String)>,
     /// Members that cannot store the object, for example because their disk is full.
     refused: Vec<MemberIndex>,
+    /// Those of them whose disk is full.
+    full: Members,
     /// The error of a member whose disk is full.
     disk_full: Option<String>,
     /// Whether any node may have stored the object, or a hint with it.
@@ -129,6 +131,7 @@ impl Replication {
             fallbacks_used: 0,
             failures: Vec::new(),
             refused: Vec::new(),
+            full: Members::new(),
             disk_full: None,
             may_be_stored: false,
             future_timestamp: Hlc::default(),
@@ -277,6 +280,7 @@ impl Replication {
             Event::Refused { member, reason, is_full } => {
                 state.disk_full = is_full.then(|| reason.clone());
                 state.refused.push(member);
+                state.full.extend(is_full.then_some(member));
                 self.record_failure(&mut state, member, reason);
             }
             Event::StreamClosed(member) => {
@@ -447,7 +451,10 @@ impl Replication {
                 Err(ReplicaError::RingChanged) => {
                     Event::RingChanged { member, epoch: replication.quorum.ring.epoch() }
                 }
-                Err(error) => Event::Refused { member, reason: error.to_string(), is_full: false },
+                Err(error) => {
+                    let is_full = matches!(error, ReplicaError::Storage(StorageError::DiskFull { .. }));
+                    Event::Refused { member, reason: error.to_string(), is_full }
+                }
             }
         });
     }

@@ -27,6 +27,9 @@ impl Replication {
 
     /// Asks the next fallback to store a hint for a member. The fallback may be this node. If no fallback is left, this node
     /// stores a hint that updates the member later but does not count toward the quorum.
+    ///
+    /// A member that reports a full disk gets only hints that count. The delivery of any hint may use the reserves of full disks,
+    /// because it does not know whether the write was acknowledged. Anti-entropy updates the member once it has space.
     pub(super) fn request_hint(self: &Arc<Self>, state: &mut State, target: MemberIndex) {
         if state.hinted.contains(&target) || state.tally.has(target) {
             return;
@@ -34,6 +37,10 @@ impl Replication {
         state.hinted.push(target);
         // From now on, fallbacks may substitute for the member, even if the first fallback does not respond.
         state.tally.add_result(target, Outcome::Failed);
+        let is_full = state.full.contains(&target);
+        if is_full && !state.tally.counts_hints() {
+            return;
+        }
         let installed = state.installed.clone();
         let partition = installed.view.partition(self.token);
         while let Some(fallback) = installed.view.fallbacks(partition).nth(state.fallbacks_used) {
@@ -42,8 +49,10 @@ impl Replication {
                 return;
             }
         }
-        let as_fallback = None;
-        self.store_hint_locally(state, target, as_fallback);
+        if !is_full {
+            let as_fallback = None;
+            self.store_hint_locally(state, target, as_fallback);
+        }
     }
 
     pub(super) fn request_another_hint(self: &Arc<Self>, state: &mut State, target: MemberIndex) {
