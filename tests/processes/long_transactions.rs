@@ -216,6 +216,36 @@ fn burst_of_long_scripts_either_commits_or_is_refused() -> anyhow::Result<()> {
 
 #[test]
 #[ignore = "must run alone: make unit-system"]
+fn command_on_many_elements_does_not_queue_behind_long_scripts() -> anyhow::Result<()> {
+    const SCRIPTS: usize = 6;
+    let ring = Ring::start_with_env(
+        &[("TOKIO_WORKER_THREADS", "1")],
+        &["--nodes", "1", "--replication-factor", "1", "--partitions", "64"],
+    )?;
+    let mut client = connect(&ring, 0)?;
+    let members = |prefix: &str| Vec::from_iter((0..5000).map(|number| format!("{prefix}:{number}")));
+    client.sadd::<_, _, ()>("set", members("old"))?;
+    let finished = AtomicUsize::new(0);
+    let run_script = |run: usize| {
+        let script = "while os.clock() < 0.6 do end return redis.call('INCR', KEYS[1])";
+        cmd("EVAL").arg(script).arg(1).arg(run).exec(&mut connect(&ring, 0)?)?;
+        finished.fetch_add(1, Relaxed);
+        Ok(())
+    };
+    let add_members = || {
+        while finished.load(Relaxed) == 0 {
+            std::thread::sleep(Duration::from_millis(10));
+        }
+        client.sadd::<_, _, ()>("set", members("new"))?;
+        Ok(finished.load(Relaxed))
+    };
+    let ((), finished_first) = race(|| run_concurrently(SCRIPTS, run_script), add_members)?;
+    ensure!(finished_first < SCRIPTS - 1, "SADD has waited for {finished_first} scripts");
+    Ok(())
+}
+
+#[test]
+#[ignore = "must run alone: make unit-system"]
 fn script_that_waits_for_a_thread_does_not_see_a_renewed_key_expire() -> anyhow::Result<()> {
     let ring = Ring::start_with_env(
         &[("TOKIO_WORKER_THREADS", "1")],

@@ -150,6 +150,11 @@ pub trait ProgramRunner: Send + Sync + 'static {
         Some(self.run(program, snapshot))
     }
 
+    /// Returns whether a program includes a script, which may compute for long whatever its data.
+    fn has_script(&self, _program: &Bytes) -> bool {
+        false
+    }
+
     /// Runs a program that consists of one read-only command, and returns the encoded reply for the client. Returns `None` if the
     /// command fails, needs a key that the snapshot lacks, or has a reply of more than 128 KiB.
     fn run_read(&self, _program: &Bytes, _snapshot: &Snapshot) -> Option<Bytes> {

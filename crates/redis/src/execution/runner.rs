@@ -87,6 +87,14 @@ impl ProgramRunner for Runner {
         self.run_until(Some(Instant::now() + SHORT_TIME_MAX), program, snapshot)
     }
 
+    fn has_script(&self, program: &Bytes) -> bool {
+        let Ok(Program::Commands(Commands { commands, .. })) = Program::decode(program.clone()) else {
+            return false;
+        };
+        let mut specs = commands.iter().filter_map(|command| lookup_command(&command.arguments).ok());
+        specs.any(|spec| matches!(spec.id, Id::Eval | Id::EvalRo))
+    }
+
     fn run_read(&self, program: &Bytes, snapshot: &Snapshot) -> Option<Bytes> {
         let Ok(Program::Commands(Commands { commands, options, .. })) = Program::decode(program.clone()) else {
             return None;

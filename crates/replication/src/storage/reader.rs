@@ -38,8 +38,10 @@ pub enum Work {
     Transaction,
     /// Reads of key ranges.
     Scan,
-    /// Programs that compute for too long to run on a runtime thread.
-    LongProgram,
+    /// Programs with scripts that compute for too long to run on a runtime thread.
+    LongScript,
+    /// Other such programs, whose time depends only on their data. Most take far less than a script may.
+    LongCommands,
 }
 
 /// Minimum size of the lookup thread pool. Each thread uses up to 2 MiB, so the pool scales with the node's memory: it has one
@@ -91,7 +93,8 @@ impl Reader {
     /// Fails if a thread pool cannot be created.
     pub fn new(engine: Arc<dyn Engine>, object_cache_bytes: usize) -> Result<Self, EngineError> {
         let lookups = (object_cache_bytes >> 20).clamp(LOOKUP_THREADS_MIN, LOOKUP_THREADS_MAX);
-        let threads_max = [lookups, OTHER_THREADS_MAX, OTHER_THREADS_MAX, Self::long_program_threads()];
+        let long_programs = Self::long_program_threads();
+        let threads_max = [lookups, OTHER_THREADS_MAX, OTHER_THREADS_MAX, long_programs, long_programs];
         let pool =
             |threads| Builder::new_current_thread().max_blocking_threads(threads).thread_name("reader").build();
         let pools = engine.simulated_read_time().is_none().then(|| threads_max.into_iter().map(pool).collect());
@@ -106,7 +109,7 @@ impl Reader {
         })))
     }
 
-    /// Returns the size of the pool for [`Work::LongProgram`], which equals the number of runtime threads.
+    /// Returns the size of the pools for [`Work::LongScript`] and [`Work::LongCommands`], which equals the number of runtime threads.
     #[must_use]
     pub(crate) fn long_program_threads() -> usize {
         Handle::try_current().map_or(1, |runtime| runtime.metrics().num_workers())

@@ -343,7 +343,7 @@ impl Transactions {
         let work = match self.programs.run_if_short(program, &mut current_snapshot).await? {
             _ if copies.has_skipped_pages() => Work::Transaction,
             Some(outcome) => return Ok(Ok(outcome)),
-            None => Work::LongProgram,
+            None => self.programs.kind_of_long(program),
         };
         let thread = match self.programs.wait_for_thread(work, latest_start).await {
             Ok(thread) => thread,

@@ -216,7 +216,7 @@ impl<'a> Discovery<'a> {
 
     /// Returns a time shortly before the client's timeout, given the number of slots that earn extra time.
     fn deadline(&self, request: &QueuedTransaction, slots: usize) -> Instant {
-        // Only a batch with so many slots extends the timeouts of its clients.
+        // Only a batch with more than `OTHER_SLOTS_MAX` slots extends the timeouts of its clients.
         let extra_time = if slots > OTHER_SLOTS_MAX { extra_timeout(slots) } else { Duration::ZERO };
         self.time.earliest_deadline.max(request.deadline + extra_time)
     }

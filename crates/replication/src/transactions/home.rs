@@ -139,7 +139,7 @@ impl<'a> Locks<'a> {
         }
         // This attempt may now wait for other locks, so younger batches that hold locks must not wait for the home slot's lock.
         self.transactions.slot(self.age.home).lock.set_age(Some(self.age));
-        // An attempt that locks so many slots is slow. Extend the timeouts of the transactions that are queued behind it.
+        // An attempt that locks many slots is slow. Extend the timeouts of the transactions that are queued behind it.
         if self.len().max(self.expected_slots) > OTHER_SLOTS_MAX {
             self.transactions.extend_timeouts(self.age.home, self.deadline());
         }

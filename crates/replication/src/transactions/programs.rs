@@ -57,8 +57,10 @@ pub struct Programs {
     runner: Arc<dyn ProgramRunner>,
     /// Provides the other threads.
     reader: Reader,
-    /// One permit for each thread that runs long programs.
-    program_threads: Arc<Semaphore>,
+    /// One permit for each thread that runs long scripts.
+    script_threads: Arc<Semaphore>,
+    /// The same for long programs without a script.
+    command_threads: Arc<Semaphore>,
     /// The same for programs that read pages from the disk.
     reading_threads: Arc<Semaphore>,
     /// One permit for each waiting run.
@@ -72,7 +74,8 @@ impl Programs {
         Self {
             runner,
             reader,
-            program_threads: Arc::new(Semaphore::new(Reader::long_program_threads())),
+            script_threads: Arc::new(Semaphore::new(Reader::long_program_threads())),
+            command_threads: Arc::new(Semaphore::new(Reader::long_program_threads())),
             reading_threads: Arc::new(Semaphore::new(Reader::TRANSACTION_THREADS)),
             waiting_threads: Arc::new(Semaphore::new(WAITING_RUNS_MAX)),
             turns: Turns::new(Reader::long_program_threads()),
@@ -98,9 +101,8 @@ impl Programs {
         if let Some(outcome) = self.turns.run(|| self.runner.run_if_short(program, &snapshot)).await {
             return Ok(outcome);
         }
-        let thread = self
-            .wait_for_thread(Work::LongProgram, self.latest_start(Instant::now() + self.request_timeout))
-            .await?;
+        let latest_start = self.latest_start(Instant::now() + self.request_timeout);
+        let thread = self.wait_for_thread(self.kind_of_long(program), latest_start).await?;
         Ok(self.run_on_thread(thread, program, snapshot).await)
     }
 
@@ -130,6 +132,11 @@ impl Programs {
         WaitingRun::start(self.runner.clone(), program.clone(), snapshot, permit, clock).ok()
     }
 
+    /// Chooses the threads for a long program, so that a command on many elements does not queue behind scripts.
+    pub(super) fn kind_of_long(&self, program: &Bytes) -> Work {
+        if self.runner.has_script(program) { Work::LongScript } else { Work::LongCommands }
+    }
+
     /// Returns the time until which a long program may wait for a thread, and can still expect to commit by `deadline`.
     pub(super) fn latest_start(&self, deadline: Instant) -> Instant {
         deadline - self.request_timeout / 4
@@ -141,8 +148,11 @@ impl Programs {
         work: Work,
         latest_start: Instant,
     ) -> Result<(Work, OwnedSemaphorePermit), RequestError> {
-        let threads =
-            if matches!(work, Work::LongProgram) { &self.program_threads } else { &self.reading_threads };
+        let threads = match work {
+            Work::LongScript => &self.script_threads,
+            Work::LongCommands => &self.command_threads,
+            Work::Transaction | Work::Lookup | Work::Scan => &self.reading_threads,
+        };
         match timeout_at(latest_start, threads.clone().acquire_owned()).await {
             Ok(Ok(thread)) => Ok((work, thread)),
             _ => Err(RequestError::Overloaded("too many long scripts or transactions are running")),
