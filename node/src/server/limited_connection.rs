@@ -6,10 +6,13 @@ use futures::future::Abortable;
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Sleep, sleep};
+
+/// How long a client may take to read its last replies, and to close its side, after the server has closed the connection.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Connection state that is available to each request.
 pub(super) trait ClientState: Unpin {
@@ -34,6 +37,8 @@ pub(super) struct LimitedConnection<T> {
     pub(super) client: T,
     /// The authentication deadline, or `None` after authentication. The limiter aborts this timer to take the permit away.
     login_deadline: Option<Pin<Box<Abortable<Sleep>>>>,
+    /// Set once the server has closed its side.
+    close_deadline: Option<Pin<Box<Sleep>>>,
 }
 
 impl<T: ClientState> LimitedConnection<T> {
@@ -47,7 +52,7 @@ impl<T: ClientState> LimitedConnection<T> {
         let (permit, abort_registration) = limiter.try_acquire()?;
         let permit = Arc::new(permit);
         let login_deadline = Some(Box::pin(Abortable::new(sleep(login_timeout), abort_registration)));
-        Some(Self { client: create_state(&io, &permit), io, permit, login_deadline })
+        Some(Self { client: create_state(&io, &permit), io, permit, login_deadline, close_deadline: None })
     }
 
     fn fail_if_must_close(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
@@ -82,8 +87,23 @@ impl<T: ClientState> AsyncWrite for LimitedConnection<T> {
         Pin::new(&mut self.io).poll_flush(cx)
     }
 
+    /// Closes the sending side, and discards input until the client closes its side too. A gRPC client keeps sending while it
+    /// receives a large reply. If the socket were closed, the kernel would then reset the connection, and drop the rest of the reply.
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.io).poll_shutdown(cx)
+        if self.close_deadline.is_none() {
+            ready!(Pin::new(&mut self.io).poll_shutdown(cx))?;
+        }
+        let mut discarded = [0; 1024];
+        loop {
+            let deadline = self.close_deadline.get_or_insert_with(|| Box::pin(sleep(CLOSE_TIMEOUT)));
+            if deadline.as_mut().poll(cx).is_ready() {
+                return Poll::Ready(Ok(()));
+            }
+            let mut input = ReadBuf::new(&mut discarded);
+            if ready!(self.as_mut().poll_read(cx, &mut input)).is_err() || input.filled().is_empty() {
+                return Poll::Ready(Ok(()));
+            }
+        }
     }
 
     fn poll_write_vectored(

@@ -3,6 +3,7 @@
 
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
 
+mod goaway;
 mod grpc;
 mod http;
 #[path = "../../../crates/redis/tests/resp/memory.rs"]
