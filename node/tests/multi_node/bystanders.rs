@@ -77,6 +77,52 @@ async fn crash_with_a_debt_disconnects_only_the_subscribers_of_the_creditor() {
     }
 }
 
+/// Starts node 0, and crashes it before it can reach any other node.
+async fn crash_while_starting(ring: &mut VirtualRing) {
+    ring.network.cannot_connect.send_replace(vec![0]);
+    ring.start_node(0);
+    sleep(SECOND / 10).await;
+    ring.crash_node(0).await;
+    ring.network.cannot_connect.send_replace(Vec::new());
+}
+
+#[tokio::test(start_paused = true)]
+async fn crash_loop_of_a_node_that_reaches_no_peer_disconnects_no_subscriber() {
+    for (starts_with_crash, backoff_seconds) in [(false, 1), (true, 1), (true, 20)] {
+        let (mut ring, mut subscriber) = subscribed("news").await;
+        if starts_with_crash {
+            ring.crash_node(0).await
+        } else {
+            ring.stop_node(0).await
+        }
+        for _ in 0..2 {
+            sleep(backoff_seconds * SECOND).await;
+            crash_while_starting(&mut ring).await;
+        }
+        ring.start_node(0);
+        execute(&ring, 0, "PUBLISH news 1").await;
+        sleep(30 * SECOND).await;
+        assert_eq!(received(&mut subscriber).await, Some(vec![1]), "{starts_with_crash}, {backoff_seconds} s");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn unseen_run_that_has_published_disconnects_the_subscribers() {
+    for down_seconds in [0, 20] {
+        let (mut ring, mut subscriber) = subscribed("news").await;
+        ring.crash_node(0).await;
+        sleep(down_seconds * SECOND).await;
+        ring.network.cut.send_replace(vec![[0, 1]]);
+        ring.start_node(0);
+        execute(&ring, 0, "PUBLISH news 1").await;
+        ring.crash_node(0).await;
+        ring.network.cut.send_replace(Vec::new());
+        ring.start_node(0);
+        execute(&ring, 0, "PUBLISH news 2").await;
+        assert_eq!(received(&mut subscriber).await, None, "{down_seconds} s");
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn isolated_node_refuses_to_publish_only_if_it_refuses_to_write() {
     for w in [1, 2] {

@@ -2,6 +2,9 @@
 //!
 //! A sender acknowledges messages to its clients even while it cannot reach this node. So there is a *doubt* whenever a run of a sender
 //! is cut off for long, or is gone without having announced its end. The witnesses of its [debts](super::debts) resolve the doubt.
+//!
+//! Unless w is 1, a run acknowledges messages only after some witness has its statement. A run that no witness has heard from, as in a
+//! crash loop, has therefore left no debts.
 
 use super::OUTAGE_MAX;
 use annulus_proto::v1::{Hello, Messages, Statement};
@@ -25,9 +28,9 @@ pub(super) struct Inbox {
     pub(super) next: u64,
     /// Whether the run has announced its end. Also true for a sender of version 0.8.0 or earlier, which never does.
     pub(super) has_ended: bool,
-    /// The latest statement of the run, and the run before it with its last one.
-    statement: Statement,
-    previous: (u64, Statement),
+    /// The run that doubts concern, and the one before it. A new run takes this place with its first batch, or at once after a gap.
+    latest: Witnessed,
+    previous: Witnessed,
     /// When the last entry was published, at the latest.
     published_at: Option<Instant>,
     /// No entries are accepted until it is resolved, because they might follow a gap.
@@ -43,6 +46,13 @@ pub(super) struct Inbox {
     not_member_since: Option<Instant>,
 }
 
+/// A run of the sender, or zero, with its latest statement.
+#[derive(Default)]
+struct Witnessed {
+    run: u64,
+    statement: Statement,
+}
+
 /// The question whether a run has debts to this node.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct Doubt {
@@ -55,6 +65,8 @@ pub(super) struct Doubt {
     pub(super) was_cleared: bool,
     /// Whether keyspace events may be missing. They have no witnesses.
     lacks_events: bool,
+    /// The run that had last opened a stream when the doubt arose. The outcome says nothing about the outage of a later run.
+    connected_run: u64,
 }
 
 /// What is known about the time since any node last reached the sender.
@@ -76,24 +88,53 @@ fn before_now(age_ms: u64) -> Instant {
 impl Inbox {
     /// Records a new stream. If earlier runs are unknown, returns the time until which anything may be missing.
     pub(super) fn open(&mut self, hello: &Hello, stream: CancellationToken) -> Option<Instant> {
-        let (run, started) = (hello.run, before_now(hello.uptime_ms));
-        let is_next_run = run == 0 || starts_in(run) == starts_in(self.run) + 1;
-        let mut is_known = run == self.run && run != 0;
-        if !is_known {
-            is_known = is_next_run && self.doubt.is_none();
-            if is_known && !self.has_ended && self.run != 0 {
-                self.doubt = Some(Doubt { next_run: run, until: started, ..self.new_doubt() });
-            }
-            self.previous = (self.run, std::mem::take(&mut self.statement));
-            (self.run, self.next, self.has_ended, self.published_at) = (run, 0, run == 0, None);
-        }
-        (self.stream, self.cut_off_since, self.outage) = (Some(stream), None, Outage::Unexamined);
+        let started = before_now(hello.uptime_ms);
+        let is_same_run = hello.run == self.run && hello.run != 0;
+        let is_known = is_same_run || self.start_run(hello.run, started);
+        self.stream = Some(stream);
+        self.cut_off_since = None;
+        self.outage = Outage::Unexamined;
         (!is_known).then_some(started)
     }
 
+    /// Switches to a new run, and raises a doubt unless the run just before it has announced its end. Returns `false` if no witness
+    /// can say what the earlier runs have left.
+    fn start_run(&mut self, run: u64, started: Instant) -> bool {
+        let is_legacy = run == 0;
+        let is_next = is_legacy || starts_in(run) == starts_in(self.latest.run) + 1;
+        let has_witnessed = self.latest.run != 0;
+        let skips_runs = has_witnessed && starts_in(run) > starts_in(self.latest.run) + 1;
+        let is_known = (is_next || skips_runs) && self.doubt.is_none();
+        if is_known && has_witnessed && (skips_runs || !self.has_ended) {
+            let doubt = self.new_doubt();
+            // A witness that has restarted meanwhile may have forgotten one of the skipped runs.
+            let was_cleared = doubt.was_cleared && !skips_runs;
+            self.doubt = Some(Doubt { next_run: run, until: started, was_cleared, ..doubt });
+        }
+        if is_legacy || !is_known {
+            self.witness(run);
+        }
+        self.run = run;
+        self.next = 0;
+        self.has_ended = is_legacy;
+        self.published_at = None;
+        is_known
+    }
+
+    /// Makes a run the one whose debts later doubts concern.
+    fn witness(&mut self, run: u64) {
+        self.previous = std::mem::replace(&mut self.latest, Witnessed { run, statement: Statement::default() });
+    }
+
     fn new_doubt(&self) -> Doubt {
-        let (run, was_cleared) = (self.run, self.outage == Outage::Cleared);
-        Doubt { run, next_run: run, until: Instant::now(), was_cleared, lacks_events: true }
+        Doubt {
+            run: self.latest.run,
+            next_run: self.latest.run,
+            until: Instant::now(),
+            was_cleared: self.outage == Outage::Cleared,
+            lacks_events: true,
+            connected_run: self.run,
+        }
     }
 
     /// Whether a batch is from the current run, and can be delivered now.
@@ -103,9 +144,12 @@ impl Inbox {
 
     /// Returns the gap before a batch, if there is one, with the time at which it has ended.
     pub(super) fn start_batch(&mut self, batch: &mut Messages) -> Option<(Gap, Instant)> {
-        if let Some(statement) = batch.statement.take().filter(|new| new.version > self.statement.version) {
+        if self.latest.run != batch.run {
+            self.witness(batch.run);
+        }
+        if let Some(statement) = batch.statement.take().filter(|new| new.version > self.latest.statement.version) {
             // Copy it, so that it does not retain the frame in which it has arrived.
-            self.statement = Statement::decode(&statement.encode_to_vec()[..]).unwrap_or(*statement);
+            self.latest.statement = Statement::decode(&statement.encode_to_vec()[..]).unwrap_or(*statement);
         }
         let has_gap = batch.follows_gap && batch.first > self.next;
         self.next = self.next.max(batch.first);
@@ -121,20 +165,21 @@ impl Inbox {
 
     /// Returns the latest statement of `run`. If this node knows of a run after `next_run`, returns one that clears nobody.
     pub(super) fn testify(&self, run: u64, next_run: u64) -> Statement {
-        match &self.previous {
-            _ if self.run == run => self.statement.clone(),
-            (previous, statement) if (*previous, self.run) == (run, next_run) => statement.clone(),
-            _ if starts_in(self.run) > starts_in(next_run) => {
-                Statement { version: u64::MAX, ..Statement::default() }
-            }
-            _ => Statement::default(),
+        if self.latest.run == run {
+            self.latest.statement.clone()
+        } else if (self.previous.run, self.latest.run) == (run, next_run) {
+            self.previous.statement.clone()
+        } else if starts_in(self.latest.run) > starts_in(next_run) {
+            Statement { version: u64::MAX, ..Statement::default() }
+        } else {
+            Statement::default()
         }
     }
 
     /// Ends the doubt, for which the witnesses have found these messages missing. Returns the whole gap.
     pub(super) fn resolve(&mut self, doubt: Doubt, mut gap: Gap) -> Gap {
         self.doubt = None;
-        if doubt.run == self.run && !self.is_connected() {
+        if doubt.connected_run == self.run && !self.is_connected() {
             self.outage = if gap == Gap::default() { Outage::Cleared } else { Outage::Reported };
         }
         if doubt.lacks_events {
