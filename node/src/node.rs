@@ -416,6 +416,7 @@ async fn serve(
     };
     shutdown.cancel();
     stop_clients.cancel();
+    dispatcher.pubsub.finish_handover().await;
     if !grpc_server.is_finished() {
         let _ = tokio::time::timeout(DRAIN_TIMEOUT, grpc_server).await;
     }

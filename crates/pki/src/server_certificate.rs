@@ -16,7 +16,7 @@ use webpki::{EndEntityCert, KeyUsage};
 const HTTP_2: &[u8] = b"h2";
 /// The supported ALPN protocols. gRPC libraries require HTTP/2 to be negotiated. Sidecars request `SIDECAR_PROTOCOL`, and other
 /// Redis clients request no protocol.
-const PROTOCOLS: [&[u8]; 3] = [SIDECAR_PROTOCOL_2, SIDECAR_PROTOCOL, HTTP_2];
+const PROTOCOLS: [&[u8]; 4] = [SIDECAR_PROTOCOL_3, SIDECAR_PROTOCOL_2, SIDECAR_PROTOCOL, HTTP_2];
 // The file names match the keys of a Kubernetes TLS Secret.
 const CERTIFICATE_FILE: &str = "tls.crt";
 const KEY_FILE: &str = "tls.key";
@@ -41,6 +41,8 @@ pub(crate) fn server_configuration(
 pub const SIDECAR_PROTOCOL: &[u8] = b"annulus";
 /// A sidecar offers this protocol too if it can move subscriptions to another node.
 pub const SIDECAR_PROTOCOL_2: &[u8] = b"annulus-2";
+/// A sidecar offers this protocol too if it can move a subscriber that has very many subscriptions, or has changed its settings.
+pub const SIDECAR_PROTOCOL_3: &[u8] = b"annulus-3";
 /// A sidecar offers this protocol too if it would rather try another node than use a sick one. It is never selected. A sick node
 /// refuses such a handshake with the alert `no_application_protocol`.
 pub const HEALTHY_NODE_PROTOCOL: &[u8] = b"annulus-healthy";

@@ -32,6 +32,8 @@ use tokio_util::sync::CancellationToken;
 
 /// When the server closes a connection, how long the client may take to read the last reply and to close its side.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Replaces `CLOSE_TIMEOUT` after a subscriber's handover. Its sidecar closes the connection once another node has taken over.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(5);
 /// At shutdown, how long the server waits for a client's next request, so that it can close the connection right after the reply.
 /// Closing at any other moment could lose a request that is in transit.
 const NEXT_REQUEST_TIMEOUT: Duration = Duration::from_millis(200);
@@ -178,14 +180,17 @@ fn accept<IO: ClientIo>(server: &Arc<Server>, connections: &mut JoinSet<()>, mut
         let open = OpenConnection(server.metrics.clone());
         match connection::serve(&mut io, &server, &registration.client).await {
             // After `CLIENT KILL`, tell a sidecar not to fail this connection over to another node.
-            Ok(()) if registration.client.is_killed() && io.sidecar_version() > 0 => close(io, KILLED).await,
+            Ok(()) if registration.client.is_killed() && io.sidecar_version() > 0 => {
+                close(io, KILLED, CLOSE_TIMEOUT).await
+            }
             // For other clients, skip the TLS shutdown: proxies recognize a killed connection by the missing `close_notify`.
             Ok(()) if registration.client.is_killed() => drop(io.flush().await),
+            Ok(()) if registration.client.mailbox.is_detached() => close(io, b"", HANDOVER_TIMEOUT).await,
             Ok(()) => {
                 if registration.client.mailbox.has_gap() {
                     server.metrics.audit.stalled(registration.client.endpoints.remote, &Stall::Gap);
                 }
-                close(io, b"").await;
+                close(io, b"", CLOSE_TIMEOUT).await;
             }
             Err(error) => match error.get_ref().and_then(|reason| reason.downcast_ref::<Stall>()) {
                 // A `Stall` means that the client made no progress in time, or was evicted to free its memory.
@@ -204,13 +209,13 @@ fn refuse<IO: ClientIo>(server: &Server, connections: &mut JoinSet<()>, io: IO, 
     server.metrics.rejected_connections.fetch_add(1, Relaxed);
     // Sending the error needs a task. To bound the number of tasks, close without a reply once they reach twice `connections_max`.
     if connections.len() < server.store.limits().connections_max.saturating_mul(2) {
-        connections.spawn(close(io, error));
+        connections.spawn(close(io, error, CLOSE_TIMEOUT));
     }
 }
 
 /// Sends the last reply, and discards input until the client closes the connection too. Closing a socket with unread input resets
 /// the connection, and the client could then lose replies that it has not read.
-async fn close<IO: ClientIo>(mut io: IO, last_reply: &[u8]) {
+async fn close<IO: ClientIo>(mut io: IO, last_reply: &[u8], time_limit: Duration) {
     let closing = async {
         io.write_all(last_reply).await?;
         io.shutdown().await?;
@@ -219,7 +224,7 @@ async fn close<IO: ClientIo>(mut io: IO, last_reply: &[u8]) {
         io::Result::Ok(())
     };
     // The client may have disconnected already, which is not an error.
-    let _ = tokio::time::timeout(CLOSE_TIMEOUT, closing).await;
+    let _ = tokio::time::timeout(time_limit, closing).await;
 }
 
 /// Counts a connection as open until this guard is dropped, however the connection ends.

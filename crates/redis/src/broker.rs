@@ -138,7 +138,7 @@ pub struct Broker {
     pub events: EventRegistry,
     /// Locked while a published message is delivered, and before the listeners.
     sequences: Mutex<Sequences>,
-    pub(crate) has_had_movable_subscribers: AtomicBool,
+    pub(crate) may_have_movable_subscribers: AtomicBool,
 }
 
 impl Broker {
@@ -191,11 +191,18 @@ impl Broker {
 
     /// Delivers a new message that has no [`Origin`] to the subscribers on this node, and returns the number of deliveries.
     pub fn deliver(&self, message: &Message) -> u64 {
-        self.deliver_published(message, None, Instant::now())
+        self.deliver_published(message, None, Instant::now(), &[])
     }
 
-    /// Delivers a message to those that had subscribed on this node when it was published. Returns the number of deliveries.
-    pub fn deliver_published(&self, message: &Message, origin: Option<Origin>, published_at: Instant) -> u64 {
+    /// Delivers a message to those that had subscribed on this node when it was published. Returns the number of deliveries that
+    /// this node counts while the subscribers of the `leaving_runs` [move](handover).
+    pub fn deliver_published(
+        &self,
+        message: &Message,
+        origin: Option<Origin>,
+        published_at: Instant,
+        leaving_runs: &[u64],
+    ) -> u64 {
         // A history that lacks a message of an earlier release is useless.
         if origin.is_none() && events::parse_notification_channel(&message.channel).is_none() {
             self.sequences.lock().histories.clear();
@@ -206,7 +213,7 @@ impl Broker {
             sequences
         });
         let (mut delivered, mut copied) = (0, None);
-        self.for_each_subscriber(message, |Listener { mailbox, since }, pattern| {
+        self.for_each_subscriber(message, |listener @ Listener { mailbox, since }, pattern| {
             let is_repeated = mailbox
                 .resumed_after
                 .get()
@@ -215,7 +222,7 @@ impl Broker {
             if *since <= Some(published_at) && !is_repeated {
                 let message = copied.get_or_insert_with(|| message.copy());
                 mailbox.put(Delivery { message: message.clone(), pattern: pattern.cloned() });
-                delivered += 1;
+                delivered += u64::from(listener.is_counted(leaving_runs));
             }
         });
         delivered
@@ -352,13 +359,21 @@ impl Broker {
     }
 
     /// Returns the channels or patterns that have subscribers on this node, each with its number of subscribers.
-    /// Unless `tenant` is empty, the subscribers of other tenants are omitted.
+    /// Unless `tenant` is empty, the subscribers of other tenants are omitted. The `leaving_runs` count their [moving](handover) subscribers.
     #[must_use]
-    pub fn subscribers(&self, subscription: Subscription, names: &NameFilter, tenant: &[u8]) -> Vec<(Bytes, u64)> {
+    pub fn subscribers(
+        &self,
+        subscription: Subscription,
+        names: &NameFilter,
+        tenant: &[u8],
+        leaving_runs: &[u64],
+    ) -> Vec<(Bytes, u64)> {
+        let is_counted = |listener: &&Listener| {
+            listener.is_counted(leaving_runs) && listener.mailbox.tenant.read().shares_with(tenant)
+        };
         let listeners = self.listeners(subscription).read();
         let with_count = |(name, listeners): (&Bytes, &Vec<Listener>)| {
-            let count =
-                listeners.iter().filter(|listener| listener.mailbox.tenant.read().shares_with(tenant)).count();
+            let count = listeners.iter().filter(is_counted).count();
             (count > 0).then(|| (name.clone(), count as u64))
         };
         match names {
@@ -395,10 +410,12 @@ mod tests {
         assert!(mailbox.take().is_none() && mailbox.bytes() == 0);
         broker.unsubscribe(Subscription::Channel, &Bytes::from("news"), &mailbox);
         assert!(
-            broker.subscribers(Subscription::Channel, &NameFilter::Matching(Bytes::from("*")), b"").is_empty()
+            broker
+                .subscribers(Subscription::Channel, &NameFilter::Matching(Bytes::from("*")), b"", &[])
+                .is_empty()
         );
         assert_eq!(
-            broker.subscribers(Subscription::Pattern, &NameFilter::Exact(vec![Bytes::from("ne*")]), b""),
+            broker.subscribers(Subscription::Pattern, &NameFilter::Exact(vec![Bytes::from("ne*")]), b"", &[]),
             [(Bytes::from("ne*"), 1)]
         );
     }

@@ -1,6 +1,6 @@
 //! Byte streams, listeners and connectors. They abstract the network, so that a whole node can also run over simulated sockets.
 
-use annulus_pki::{Role, SIDECAR_PROTOCOL, SIDECAR_PROTOCOL_2};
+use annulus_pki::{Role, SIDECAR_PROTOCOL, SIDECAR_PROTOCOL_2, SIDECAR_PROTOCOL_3};
 use annulus_store::Endpoints;
 use bytes::Bytes;
 use futures::FutureExt;
@@ -48,6 +48,7 @@ impl<T: Io> Io for tokio_rustls::server::TlsStream<T> {
         match self.get_ref().1.alpn_protocol() {
             Some(SIDECAR_PROTOCOL) => 1,
             Some(SIDECAR_PROTOCOL_2) => 2,
+            Some(SIDECAR_PROTOCOL_3) => 3,
             _ => 0,
         }
     }

@@ -41,10 +41,14 @@ pub async fn serve(mut application: TcpStream, pool: &ConnectionPool, router: &A
     let _ = application.set_nodelay(true);
     let session = Mutex::new(Session::new(&pool.budget, Instant::now()));
     let (mut all_served, mut timeout) = (true, NODE_TIMEOUT);
+    // A subscriber's previous node keeps counting it until this connection is closed.
+    let mut previous_node = None;
     // Connect to a node only for a subscriber, when a request is unanswered, or when the application has sent a new one.
     while session.lock().needs_node() || matches!(application.peek(&mut [0]).await, Ok(1..)) {
         let mut setup_error = None;
-        let Ok(node) = tokio::time::timeout(timeout, connect(pool, &session, &mut setup_error)).await else {
+        let connected = tokio::time::timeout(timeout, connect(pool, &session, &mut setup_error)).await;
+        drop(previous_node.take());
+        let Ok(node) = connected else {
             (all_served, timeout) = (false, REPEATED_NODE_TIMEOUT);
             let reason = setup_error.unwrap_or_else(|| pool.last_error());
             if !session.lock().is_subscribed() && reject_requests(&mut application, &session, &reason).await {
@@ -94,6 +98,7 @@ pub async fn serve(mut application: TcpStream, pool: &ConnectionPool, router: &A
         if !is_usable {
             break;
         }
+        previous_node = session.lock().is_subscribed().then_some(node);
     }
     // Closing a socket with unread requests would send a TCP reset, and the application could lose the last replies.
     if application.shutdown().await.is_ok() {

@@ -84,11 +84,15 @@ impl Dispatcher {
             Operation::PrepareHandover(run) => {
                 Box::pin(pubsub.handle_prepare_handover(node(&run.node)?, run.run)).await
             }
+            Operation::FinishHandover(run) => Box::pin(pubsub.handle_finish_handover(node(&run.node)?)).await,
             Operation::Expired(expired) => {
                 reply::Result::Delivered(events.deliver_expired(&expired, Instant::now()))
             }
             Operation::Listeners(listeners) => events.handle_listeners(listeners).map_err(invalid_request)?,
             Operation::GetListeners(sender) => events.handle_get_listeners(node(&sender)?),
+            // The sender subscribes for `CLIENT TRACKING`.
+            Operation::SubscribeToChanges(sender) => self.tracking.handle_subscribe(node(&sender)?),
+            Operation::Changed(changed) => self.tracking.handle_changed(&changed),
             _ => invalid_request("no operation"),
         })
     }
@@ -133,9 +137,12 @@ impl Dispatcher {
                 | Operation::Subscribers(_)
                 | Operation::FindStatement(_)
                 | Operation::PrepareHandover(_)
+                | Operation::FinishHandover(_)
                 | Operation::Expired(_)
                 | Operation::Listeners(_)
-                | Operation::GetListeners(_)),
+                | Operation::GetListeners(_)
+                | Operation::SubscribeToChanges(_)
+                | Operation::Changed(_)),
             ) => self.execute_for_subscribers(operation).await,
             Some(Operation::ListClients(message)) => Ok(self.client_lists.handle_list_clients(&message)),
             Some(Operation::HotKeys(request)) => handle_hot_keys(&self.hot_keys, request),
@@ -155,11 +162,6 @@ impl Dispatcher {
                 replica.observers.wait_queues.wake_client(number);
                 Ok(reply::Result::Stored(Stored::default()))
             }
-            // The sender subscribes for `CLIENT TRACKING`. It identifies itself by its incarnation.
-            Some(Operation::SubscribeToChanges(node)) => {
-                Ok(self.tracking.handle_subscribe(uuid_from("incarnation", &node).map_err(invalid_request)?))
-            }
-            Some(Operation::Changed(changed)) => Ok(self.tracking.handle_changed(&changed)),
             Some(Operation::OccupiedSlots(query)) => Ok(coordinator.handle_occupied_slots(query)),
             Some(Operation::GetStatistics(query)) => Ok(Box::pin(self.statistics.handle_request(&query)).await),
             // The first of the two steps of `FLUSHDB` and `FLUSHALL`: transactions must wait for the flush.

@@ -169,7 +169,7 @@ impl KeyspaceEvents {
             token.is_some_and(|token| self.collector.should_deliver(token, expired.at_ms))
         };
         let messages = expired.keys.iter().filter(is_new).flat_map(expired_messages);
-        messages.map(|message| self.broker.deliver_published(&message, None, published_at)).sum()
+        messages.map(|message| self.broker.deliver_published(&message, None, published_at, &[])).sum()
     }
 
     /// Reads the enabled event classes. If that fails, the previously known classes remain in effect.

@@ -55,6 +55,8 @@ pub(crate) struct PubSub {
     inboxes: Mutex<BTreeMap<Uuid, Arc<Mutex<Inbox>>>>,
     /// Notified when a stream has opened, which may raise a doubt.
     has_new_stream: Notify,
+    /// The members whose subscribers are moving, which may include this node, each with its run.
+    leaving: Mutex<BTreeMap<Uuid, u64>>,
 }
 
 impl PubSub {
@@ -67,14 +69,19 @@ impl PubSub {
             outboxes: Outboxes::new(parts),
             inboxes: Mutex::default(),
             has_new_stream: Notify::new(),
+            leaving: Mutex::default(),
         }
     }
 
     /// Delivers a message on all nodes, and returns the number of deliveries. A node that is slow or down is not counted.
     pub(crate) async fn publish_to_cluster(&self, message: Message) -> Result<u64, RequestError> {
-        let origin = |serial| Some(Origin { run: self.ring.run(), serial });
-        let deliver_locally = |serial| self.broker.deliver_published(&message, origin(serial), Instant::now());
-        self.outboxes.publish(to_peer(&message), deliver_locally).await
+        let leaving_runs = self.leaving_runs();
+        let for_peers = Publish { leaving_runs: leaving_runs.clone(), ..to_peer(&message) };
+        let deliver_locally = |serial| {
+            let origin = Origin { run: self.ring.run(), serial };
+            self.broker.deliver_published(&message, Some(origin), Instant::now(), &leaving_runs)
+        };
+        self.outboxes.publish(for_peers, deliver_locally).await
     }
 
     /// Disconnects the subscribers that may have missed messages of a member that is cut off or gone.
@@ -120,9 +127,13 @@ impl PubSub {
         let ask = |peer: Arc<Peer>| async move { (peer.incarnation(), self.ask_witness(&peer, run).await) };
         let mut answers =
             join_all(self.peers.all().into_iter().filter(|peer| peer.incarnation() != node).map(ask)).await;
+        let needs_witness = self.outboxes.needs_witness();
         let mut inbox = inbox.lock();
         answers.push((me, Some(inbox.testify(doubt.run, doubt.next_run))));
-        let gap = inbox.resolve(doubt, debts::missing(me, &answers, doubt.was_cleared));
+        // Without the need for a witness, a run may have acknowledged messages although no node has heard from it.
+        let missing =
+            if needs_witness { debts::missing(me, &answers, doubt.was_cleared) } else { Gap::everything() };
+        let gap = inbox.resolve(doubt, missing);
         self.broker.disconnect(&gap, doubt.until);
     }
 
@@ -170,9 +181,11 @@ impl PubSub {
             }
             let (published_at, mut count) = (inbox.published_at(entry.age_ms), 0);
             match entry.kind {
-                Some(Kind::Message(message)) => {
+                Some(Kind::Message(mut message)) => {
                     let origin = (message.serial > 0).then_some(Origin { run: batch.run, serial: message.serial });
-                    count = self.broker.deliver_published(&from_peer(message), origin, published_at);
+                    let leaving_runs = std::mem::take(&mut message.leaving_runs);
+                    count =
+                        self.broker.deliver_published(&from_peer(message), origin, published_at, &leaving_runs);
                 }
                 Some(Kind::Offer(offer)) => (!self.broker.has_subscribers(&from_peer(offer))).then_some(())?,
                 other => {
@@ -200,10 +213,13 @@ impl PubSub {
         tenant: Bytes,
     ) -> (BTreeMap<Bytes, u64>, bool) {
         let broker = &self.broker;
-        let local: BTreeMap<Bytes, u64> = broker.subscribers(subscription, &names, &tenant).into_iter().collect();
+        // A cluster client cannot query a node that is leaving, so the next nodes count its subscribers.
+        let local = BTreeMap::from_iter(broker.subscribers(subscription, &names, &tenant, &[]));
         if client.is_some_and(|client| broker.is_cluster_client(client)) {
             return (local, true);
         }
+        let leaving_runs = self.leaving_runs();
+        let mut totals = BTreeMap::from_iter(broker.subscribers(subscription, &names, &tenant, &leaving_runs));
         let kind = match subscription {
             Subscription::Channel => subscribers::Kind::Channels,
             Subscription::Pattern => subscribers::Kind::Patterns,
@@ -214,8 +230,8 @@ impl PubSub {
             NameFilter::Matching(pattern) => (Vec::new(), pattern),
         };
         let client = client.map_or_else(String::new, |client| client.to_string());
-        let request = Subscribers { kind: kind.into(), names, pattern, client, tenant };
-        let (mut totals, mut missing) = (local.clone(), self.peers.all().len());
+        let request = Subscribers { kind: kind.into(), names, pattern, client, tenant, leaving_runs };
+        let mut missing = self.peers.all().len();
         for response in self.peers.broadcast(&Operation::Subscribers(request)).await {
             let reply::Result::SubscriberCounts(SubscriberCounts { names, counts, is_cluster_client }) = response
             else {
@@ -252,7 +268,8 @@ impl PubSub {
             false => NameFilter::Exact(request.names.clone()),
         };
         let broker = &self.broker;
-        let (names, counts) = broker.subscribers(subscription, &names, &request.tenant).into_iter().unzip();
+        let subscribers = broker.subscribers(subscription, &names, &request.tenant, &request.leaving_runs);
+        let (names, counts) = subscribers.into_iter().unzip();
         let is_cluster_client = request.client.parse().is_ok_and(|client| broker.is_cluster_client(client));
         reply::Result::SubscriberCounts(SubscriberCounts { names, counts, is_cluster_client })
     }
@@ -265,7 +282,7 @@ fn from_peer(Publish { channel, payload, sharded, tenant, .. }: Publish) -> Mess
 /// Copies a message, because a backlog must not retain its publisher's read buffer.
 pub(super) fn to_peer(message: &Message) -> Publish {
     let Message { channel, payload, sharded, tenant } = message.copy();
-    Publish { channel, payload, sharded, tenant, serial: 0 }
+    Publish { channel, payload, sharded, tenant, ..Publish::default() }
 }
 
 /// Returns the keyspace and keyevent messages for an expired key. Like `del`, `expired` is published even if no class is enabled.

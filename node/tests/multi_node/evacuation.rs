@@ -13,11 +13,14 @@ use tokio::time::{sleep, timeout};
 const SECOND: Duration = Duration::from_secs(1);
 
 /// A connection whose client has identified itself as a sidecar.
-struct FromSidecar(DuplexStream);
+pub struct FromSidecar {
+    pub pipe: DuplexStream,
+    pub version: u8,
+}
 
 impl Io for FromSidecar {
     fn sidecar_version(&self) -> u8 {
-        1
+        self.version
     }
 }
 
@@ -27,27 +30,27 @@ impl AsyncRead for FromSidecar {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_read(cx, buffer)
+        Pin::new(&mut self.pipe).poll_read(cx, buffer)
     }
 }
 
 impl AsyncWrite for FromSidecar {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.0).poll_write(cx, bytes)
+        Pin::new(&mut self.pipe).poll_write(cx, bytes)
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_flush(cx)
+        Pin::new(&mut self.pipe).poll_flush(cx)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_shutdown(cx)
+        Pin::new(&mut self.pipe).poll_shutdown(cx)
     }
 }
 
 async fn start() -> VirtualRing {
     let mut ring = VirtualRing::with_size(3, 64);
-    ring.accept_client = |pipe| BoxedIo::new(FromSidecar(pipe));
+    ring.accept_client = |pipe| BoxedIo::new(FromSidecar { pipe, version: 1 });
     ring.start().await;
     ring.network.latency_ms.store(5, Relaxed);
     ring

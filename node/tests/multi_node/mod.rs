@@ -59,6 +59,7 @@ mod limits;
 mod linearizable;
 mod listing;
 mod many_elements;
+mod moving;
 mod newer_ring;
 mod outage;
 mod panics;

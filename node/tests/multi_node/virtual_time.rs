@@ -250,6 +250,11 @@ impl VirtualRing {
         node.join_all().await;
     }
 
+    /// Makes a node shut down, without waiting for it.
+    pub fn start_shutdown(&self, node: usize) {
+        self.running[&node].0.cancel();
+    }
+
     /// Stops the first `count` nodes at the same time.
     pub async fn stop_first(&mut self, count: usize) {
         self.running.range(..count).for_each(|(_, (stop, _))| stop.cancel());
@@ -294,6 +299,12 @@ impl VirtualRing {
     /// Opens a raw connection to a node's Redis port.
     pub fn socket(&self, node: usize) -> DuplexStream {
         connect(&self.client_ports[node]).unwrap()
+    }
+
+    /// Returns a function that opens such connections, and fails while the node does not listen.
+    pub fn client_connector(&self, node: usize) -> impl Fn() -> io::Result<DuplexStream> + use<> {
+        let port = self.client_ports[node].clone();
+        move || connect(&port)
     }
 
     /// Connects to a node's control API as the operator does, outside the [`Network`].

@@ -3,8 +3,12 @@
 //! Each run of a node numbers the messages that its clients publish. Before a node shuts down, all others start to keep a *history* of
 //! the messages that they receive, and the node receives everything that was published until then. It then closes each connection with
 //! its position in these sequences. The next node delivers whatever follows that position.
+//!
+//! A subscriber that moves has no node for a moment, but `PUBLISH` and `PUBSUB` must count it exactly once. The leaving node therefore
+//! keeps its subscriptions until all its subscribers have moved. Meanwhile, each message and each query lists that node's run among
+//! the *leaving runs*. The leaving node counts the subscriber if its run is listed, and the next node counts it otherwise.
 
-use super::{Broker, Mailbox, Message, Subscription};
+use super::{Broker, Listener, Mailbox, Message, Subscription};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,6 +20,8 @@ use tokio::time::Instant;
 const HISTORY_TIME: Duration = Duration::from_secs(15);
 /// The position in the sequence of a run is forgotten after this time without a message. No history is that old.
 const POSITION_TIME: Duration = Duration::from_mins(10);
+/// Maximum number of nodes that a [`Position`] remembers. A subscriber may move on while its earlier nodes still count it.
+const EARLIER_RUNS_MAX: usize = 3;
 /// The memory that a message of the history takes in addition to its contents.
 const MESSAGE_OVERHEAD_BYTES: usize = 160;
 
@@ -37,6 +43,9 @@ pub(crate) struct Position {
     /// The last serial number of each run.
     #[prost(btree_map = "fixed64, uint64", tag = "2")]
     serials: BTreeMap<u64, u64>,
+    /// The runs from which the connection had moved to that node, the latest first.
+    #[prost(fixed64, repeated, tag = "3")]
+    earlier_runs: Vec<u64>,
 }
 
 /// The published messages that this node has delivered.
@@ -64,6 +73,34 @@ impl Position {
     pub(super) fn includes(&self, origin: Origin) -> bool {
         self.serials.get(&origin.run).is_some_and(|serial| origin.serial <= *serial)
     }
+
+    /// Returns the runs that have served the connection, the latest first.
+    fn runs(&self) -> impl Iterator<Item = u64> {
+        std::iter::once(self.run).chain(self.earlier_runs.iter().copied())
+    }
+
+    /// Adds what the connection had received before it came to this position's node. That node may not have caught up yet.
+    fn continue_from(&mut self, earlier: &Self) {
+        self.earlier_runs = earlier.runs().take(EARLIER_RUNS_MAX).collect();
+        for (&run, &received) in &earlier.serials {
+            let serial = self.serials.entry(run).or_default();
+            *serial = received.max(*serial);
+        }
+    }
+}
+
+impl Listener {
+    /// Whether this node counts the subscription for a message or a query that lists these leaving runs.
+    pub(super) fn is_counted(&self, leaving_runs: &[u64]) -> bool {
+        // An earlier node knows nothing of a subscription that the client has made since its move.
+        let has_come_from_another_node = self.since.is_none();
+        let moved_from = self.mailbox.resumed_after.get().filter(|_| has_come_from_another_node);
+        let is_counted_by_earlier_node =
+            moved_from.is_some_and(|position| position.runs().any(|run| leaving_runs.contains(&run)));
+        let is_counted_by_next_node =
+            self.mailbox.detached_from.get().is_some_and(|own_run| !leaving_runs.contains(own_run));
+        !is_counted_by_earlier_node && !is_counted_by_next_node
+    }
 }
 
 impl Sequences {
@@ -82,16 +119,21 @@ impl Sequences {
 }
 
 impl Broker {
-    /// Whether a connection that could continue on another node has ever subscribed.
+    /// Whether a connection that could continue on another node has ever subscribed, or may arrive from one.
     #[must_use]
-    pub fn has_had_movable_subscribers(&self) -> bool {
-        self.has_had_movable_subscribers.load(SeqCst)
+    pub fn may_have_movable_subscribers(&self) -> bool {
+        self.may_have_movable_subscribers.load(SeqCst)
     }
 
     /// Starts to keep a history for the subscribers of a run that shuts down. It is dropped if it exceeds `bytes_max`.
     pub fn keep_history(&self, run: u64, bytes_max: usize) {
-        let (histories, until) = (&mut self.sequences.lock().histories, Instant::now() + HISTORY_TIME);
-        histories.push(History { run, until, bytes_left: bytes_max, messages: Vec::new() });
+        self.may_have_movable_subscribers.store(true, SeqCst);
+        let until = Instant::now() + HISTORY_TIME;
+        let histories = &mut self.sequences.lock().histories;
+        match histories.iter_mut().find(|history| history.run == run) {
+            Some(history) => history.until = until,
+            None => histories.push(History { run, until, bytes_left: bytes_max, messages: Vec::new() }),
+        }
     }
 
     /// Drops the histories that no subscriber can need any more.
@@ -108,11 +150,13 @@ impl Broker {
     pub(crate) fn detach(&self, mailbox: &Mailbox) -> Option<Position> {
         let sequences = self.sequences.lock();
         let run = sequences.leaving_run.filter(|_| !mailbox.has_gap() && !mailbox.has_overflowed())?;
-        mailbox.is_detached.store(true, SeqCst);
-        Some(Position {
-            run,
-            serials: sequences.latest.iter().map(|(run, (serial, _))| (*run, *serial)).collect(),
-        })
+        mailbox.detached_from.set(run).ok()?;
+        let serials = sequences.latest.iter().map(|(run, (serial, _))| (*run, *serial)).collect();
+        let mut position = Position { run, serials, earlier_runs: Vec::new() };
+        if let Some(earlier) = mailbox.resumed_after.get() {
+            position.continue_from(earlier);
+        }
+        Some(position)
     }
 
     /// Continues the subscriptions of a connection from another node. Returns `false` if some messages may be missing.
@@ -135,7 +179,7 @@ impl Broker {
             self.subscribe_since(subscription, name.clone(), mailbox, None);
         }
         for (origin, message) in &history.messages {
-            only_this_subscriber.deliver_published(message, Some(*origin), history.until);
+            only_this_subscriber.deliver_published(message, Some(*origin), history.until, &[]);
         }
         true
     }
@@ -161,7 +205,7 @@ mod tests {
     fn publish(broker: &Broker, serials: std::ops::RangeInclusive<u64>) {
         for serial in serials {
             let message = Message::from_server("news".into(), serial.to_string().into());
-            broker.deliver_published(&message, Some(Origin { run: 1, serial }), Instant::now());
+            broker.deliver_published(&message, Some(Origin { run: 1, serial }), Instant::now(), &[]);
         }
     }
 

@@ -25,8 +25,8 @@ pub struct Mailbox {
     bytes_max: usize,
     has_overflowed: AtomicBool,
     pub(super) has_gap: AtomicBool,
-    /// Whether the connection gets all further messages from another node.
-    pub(super) is_detached: AtomicBool,
+    /// This node's run, once the connection gets all further messages from another node.
+    pub(super) detached_from: OnceLock<u64>,
     /// What the connection has received from its previous node.
     pub(super) resumed_after: OnceLock<Position>,
     waker: AtomicWaker,
@@ -47,7 +47,7 @@ impl Mailbox {
             bytes_max,
             has_overflowed,
             has_gap: AtomicBool::new(false),
-            is_detached: AtomicBool::new(false),
+            detached_from: OnceLock::new(),
             resumed_after: OnceLock::new(),
             waker: AtomicWaker::new(),
             tenant: RwLock::default(),
@@ -104,13 +104,18 @@ impl Mailbox {
         self.has_gap.load(SeqCst)
     }
 
+    /// Whether the connection is handed over to another node.
+    pub(crate) fn is_detached(&self) -> bool {
+        self.detached_from.get().is_some()
+    }
+
     /// Queues a message. If it does not fit, the mailbox overflows: this message and all later messages are dropped.
     pub(crate) fn put(&self, delivery: Delivery) {
         let bytes = delivery_bytes(&delivery);
         let mut messages = self.messages.lock();
         if self.bytes.load(SeqCst) + bytes > self.bytes_max {
             self.has_overflowed.store(true, SeqCst);
-        } else if !self.has_overflowed() && !self.has_gap() && !self.is_detached.load(SeqCst) {
+        } else if !self.has_overflowed() && !self.has_gap() && !self.is_detached() {
             self.bytes.fetch_add(bytes, SeqCst);
             messages.push_back(delivery);
         }

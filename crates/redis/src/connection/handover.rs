@@ -3,20 +3,28 @@
 use super::Connection;
 use crate::broker::handover::Position;
 use crate::broker::{Gap, INVALIDATION_CHANNEL, Subscription};
-use crate::catalogue::table::{COMMANDS, Id};
+use crate::catalogue::table::{COMMANDS, Id, Spec};
 use crate::clients::ClientIo;
 use crate::protocol::error::CommandError;
 use crate::protocol::reply::Reply;
 use crate::protocol::{HANDOVER, HANDOVER_BYTES_MAX, encode_request};
 use crate::state::command::Command;
+use crate::state::session::changes_setting;
 use bytes::Bytes;
 use prost::Message as _;
+use std::fmt::{Display, Formatter};
 use std::sync::atomic::Ordering::SeqCst;
 
 /// The name of the request that continues the subscriptions.
 const RESUME: &[u8] = b"annulus-resume";
 /// The first version of the sidecar that understands a handover.
 const SIDECAR_VERSION_MIN: u8 = 2;
+/// The first version that reads the outcomes of settings, and handovers of up to [`HANDOVER_BYTES_MAX`].
+const FULL_HANDOVER_VERSION_MIN: u8 = 3;
+/// Maximum size of a handover for earlier versions.
+const SMALL_HANDOVER_BYTES_MAX: usize = 256 << 10;
+/// Maximum number of outcomes in a handover. A sidecar closes the connection if one is missing.
+const SETTING_OUTCOMES_MAX: usize = 1024;
 const KINDS: [(Subscription, Id); 3] = [
     (Subscription::Channel, Id::Subscribe),
     (Subscription::Pattern, Id::Psubscribe),
@@ -36,12 +44,39 @@ struct Subscriber {
 #[derive(prost::Message)]
 struct Names(#[prost(bytes = "bytes", repeated, tag = "1")] Vec<Bytes>);
 
+/// Whether a subscriber's request has changed its setting.
+pub(super) struct SettingOutcome {
+    /// Counts from the first subscription command.
+    index: u64,
+    has_succeeded: bool,
+}
+
+impl Display for SettingOutcome {
+    fn fmt(&self, formatter: &mut Formatter<'_>) -> std::fmt::Result {
+        write!(formatter, "{}{}", if self.has_succeeded { '+' } else { '-' }, self.index)
+    }
+}
+
 impl<IO: ClientIo> Connection<'_, IO> {
     /// Records that the next request is the first that a sidecar treats as a subscriber's.
     pub(super) fn start_subscribing(&mut self) {
         self.session.subscriber_from.get_or_insert(self.replies.next_number());
         if self.io.sidecar_version() >= SIDECAR_VERSION_MIN {
-            self.server.broker.has_had_movable_subscribers.store(true, SeqCst);
+            self.server.broker.may_have_movable_subscribers.store(true, SeqCst);
+        }
+    }
+
+    /// Records the outcome of the next request, if it changes a setting of a subscriber. A sidecar cannot match a subscriber's
+    /// replies with its requests, but must repeat the successful ones on the next node.
+    pub(super) fn record_setting(&mut self, spec: &Spec, arguments: &[Bytes], has_succeeded: bool) {
+        let Some(first) = self.session.subscriber_from else { return };
+        let is_setting = changes_setting(spec.id, arguments.get(1).map_or(&[], |word| word));
+        if is_setting
+            && self.io.sidecar_version() >= FULL_HANDOVER_VERSION_MIN
+            && self.setting_outcomes.len() < SETTING_OUTCOMES_MAX
+        {
+            self.setting_outcomes
+                .push(SettingOutcome { index: self.replies.next_number() - first, has_succeeded });
         }
     }
 
@@ -88,8 +123,18 @@ impl<IO: ClientIo> Connection<'_, IO> {
         let names = KINDS.map(|(kind, _)| Names(session.subscriptions.names(kind).iter().cloned().collect()));
         let subscriber = Subscriber { position: self.server.broker.detach(mailbox)?, names: names.into() };
         let request = encode_request(&[RESUME, &subscriber.encode_to_vec()]);
-        let handover = [&[HANDOVER], format!("{requests}\r\n").as_bytes(), &request].concat();
-        (handover.len() <= HANDOVER_BYTES_MAX).then_some(handover)
+        let outcomes: String = self.setting_outcomes.iter().map(|outcome| format!(" {outcome}")).collect();
+        let handover = [&[HANDOVER], format!("{requests}{outcomes}\r\n").as_bytes(), &request].concat();
+        let bytes_max = if self.io.sidecar_version() >= FULL_HANDOVER_VERSION_MIN {
+            HANDOVER_BYTES_MAX
+        } else {
+            SMALL_HANDOVER_BYTES_MAX
+        };
+        if handover.len() > bytes_max {
+            tracing::warn!(bytes = handover.len(), bytes_max, "a subscriber has too many subscriptions to move");
+            return None;
+        }
+        Some(handover)
     }
 
     /// Whether a request is one that another node has given to a sidecar.

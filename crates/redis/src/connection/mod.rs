@@ -34,6 +34,7 @@ use crate::state::command::Command;
 use crate::state::server::Server;
 use crate::state::session::Session;
 use client_timeout::{ClientTimeout, Stall};
+use handover::SettingOutcome;
 use input::{Input, InputState};
 use memory::Budget;
 use order::KeyScheduler;
@@ -75,6 +76,8 @@ struct Connection<'a, IO> {
     read_ahead_timeout: ClientTimeout,
     /// What lets the client continue on another node. It follows the last message.
     handover: Option<Vec<u8>>,
+    /// What the handover has to report about the requests since the first subscription.
+    setting_outcomes: Vec<SettingOutcome>,
 }
 
 /// Serves one connection until the client or the server closes it and all replies are written.
@@ -101,6 +104,7 @@ pub(crate) async fn serve<IO: ClientIo>(io: &mut IO, server: &Server, client: &A
         client_timeout: ClientTimeout::new(limits.stalled_client_timeout, PROGRESS_BYTES_MIN),
         read_ahead_timeout: ClientTimeout::new(READ_AHEAD_AFTER, any_progress_bytes),
         handover: None,
+        setting_outcomes: Vec::new(),
     };
     let mut failure = None;
     loop {
@@ -122,7 +126,10 @@ impl<IO> Drop for Connection<'_, IO> {
     fn drop(&mut self) {
         // Reduce this connection's usage to 0 in the server's total.
         self.server.memory.update_usage(self.budget.counted_bytes, 0);
-        self.session.subscriptions.clear(&self.server.broker, self.client);
+        // This node shuts down, and keeps counting a subscriber that it has handed over.
+        if !self.client.mailbox.is_detached() {
+            self.session.subscriptions.clear(&self.server.broker, self.client);
+        }
         if self.session.is_monitor {
             let is_monitor = false;
             self.server.monitors.set(self.client, is_monitor);

@@ -101,6 +101,7 @@ impl<IO: ClientIo> Connection<'_, IO> {
         };
         if let Err(error) = self.check_permitted(spec, &arguments) {
             self.server.metrics.resp(spec).reject();
+            self.record_setting(spec, &arguments, /* has_succeeded */ false);
             match spec.id {
                 Id::Exec => self.abort_transaction(&error),
                 _ => self.reject(error.into()),
@@ -294,6 +295,7 @@ impl<IO: ClientIo> Connection<'_, IO> {
         let (started, spec) = (Instant::now(), command.spec);
         let reply = self.answer_locally(command);
         self.record_metrics(command, started, &reply);
+        self.record_setting(spec, &command.arguments, !reply.is_error());
         if changes_subscriptions(spec.id) || spec.id == Id::Monitor {
             self.session.subscriptions.confirmed_from = command.number + 1;
         }

@@ -151,7 +151,7 @@ fn counters(server: &Server, overview: &Overview) -> Fields {
     let subscribed_count = |subscription| {
         let names = NameFilter::Matching(Bytes::from_static(b"*"));
         let all_tenants = b"";
-        server.broker.subscribers(subscription, &names, all_tenants).len().to_string()
+        server.broker.subscribers(subscription, &names, all_tenants, &[]).len().to_string()
     };
     vec![
         ("total_connections_received", totals.accepted.to_string()),

@@ -18,10 +18,13 @@ pub const KILLED: &[u8] = b"-KILLED\r\n";
 /// with the number of requests that it has answered, from the first subscription command on. The rest is a request that continues the
 /// subscriptions on another node. That node replies `+OK`, and counts from the following request.
 ///
+/// For a sidecar of version 3, the line continues with the outcomes of those requests that change a setting, such as `SELECT`. In
+/// `@7 +2 -5`, the request at index 2 has succeeded, and that at index 5 has failed.
+///
 /// If the line is empty, the rest replaces the first unanswered request of a connection that has not subscribed.
 pub const HANDOVER: u8 = b'@';
 /// Maximum size of a [`HANDOVER`].
-pub const HANDOVER_BYTES_MAX: usize = 256 << 10;
+pub const HANDOVER_BYTES_MAX: usize = 8 << 20;
 
 /// The Redis version whose commands and replies Annulus follows and reports. Clients enable features by version. If Annulus
 /// reported less than 7.4, some clients would disable client-side caching. If it reported 8.0, clients would expect modules and

@@ -69,6 +69,17 @@ pub fn pins_to_node(id: Id, subcommand: &[u8]) -> bool {
     id == Id::Client && is_any_of(["tracking", "caching", "reply"])
 }
 
+/// Whether a command may change a setting that a sidecar has to restore on another node.
+pub(crate) fn changes_setting(id: Id, subcommand: &[u8]) -> bool {
+    let is_any_of = |names: &[&str]| names.iter().any(|name| subcommand.eq_ignore_ascii_case(name.as_bytes()));
+    match id {
+        Id::Auth | Id::Hello | Id::Select => true,
+        Id::Annulus => is_any_of(&["consistency"]),
+        Id::Client => is_any_of(&["setname", "setinfo", "no-touch", "no-evict"]),
+        _ => false,
+    }
+}
+
 impl Session {
     /// Whether a sidecar can recreate this state on another node.
     pub(crate) fn is_movable(&self) -> bool {

@@ -382,7 +382,7 @@ impl KeyValue for MemoryStore {
         _: Option<IpAddr>,
         tenant: Bytes,
     ) -> BTreeMap<Bytes, u64> {
-        self.broker.subscribers(subscription, &names, &tenant).into_iter().collect()
+        self.broker.subscribers(subscription, &names, &tenant, &[]).into_iter().collect()
     }
 
     fn hot_keys(&self) -> &Arc<HotKeys> {

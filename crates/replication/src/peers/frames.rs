@@ -86,6 +86,7 @@ pub(super) fn handshake_frame(ring: &RingState, receiver: Uuid) -> Frame {
         supports_groups: true,
         supports_scripts: true,
         supports_debts: true,
+        supports_leaving_runs: true,
         run: ring.run(),
         uptime_ms: ring.uptime().as_millis() as u64,
     };

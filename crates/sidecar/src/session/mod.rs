@@ -8,6 +8,7 @@
 //! connections, such as those that track keys, are *pinned* to their node: they can never fail over, so their requests are no longer
 //! tracked.
 
+mod classify;
 mod frame;
 mod replay_buffer;
 mod routing;
@@ -18,8 +19,9 @@ pub use frame::FrameScanner;
 pub use replay_buffer::ReplayBudget;
 pub use routing::{Read, RoutingSettings};
 
-use annulus_redis::protocol::{HANDOVER, HANDOVER_BYTES_MAX};
-use annulus_redis::{Access, Id, Plan, Spec, changes_subscriptions, pins_to_node};
+use annulus_redis::Id;
+use annulus_redis::protocol::HANDOVER;
+use classify::{Effect, classify, is_fast, is_repeatable};
 use replay_buffer::ReplayBuffer;
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -83,8 +85,8 @@ pub struct Session {
     is_pinned: bool,
     scripts: Scripts,
     subscriber: Option<Subscriber>,
-    /// The received part of the node's [`HANDOVER`].
-    handover: Option<Vec<u8>>,
+    /// The received part of the node's [`HANDOVER`]. It is dropped if it exceeds the budget, because all subscribers of a node move together.
+    handover: Option<ReplayBuffer>,
     /// The number of an unanswered request, and what a node has handed over to be replayed instead.
     replacement: Option<(u64, Vec<u8>)>,
 }
@@ -112,22 +114,6 @@ impl SetupRequest {
     fn is_login(&self) -> bool {
         self.setting.split(|byte| *byte == b' ').any(|word| word == b"auth")
     }
-}
-
-/// The effect of a request on the state of its connection.
-enum Effect {
-    /// It changes nothing that a failover must restore.
-    None,
-    /// It changes the setting with this name.
-    ChangesSetting(Vec<u8>),
-    /// It starts a transaction, with MULTI or WATCH.
-    StartsTransaction { by_multi: bool },
-    /// It ends a transaction: EXEC or DISCARD after MULTI, and UNWATCH otherwise.
-    EndsTransaction(Id),
-    /// It subscribes or unsubscribes.
-    ChangesSubscriptions,
-    /// It pins the connection to its node.
-    Pins,
 }
 
 /// How the connection to a node has ended.
@@ -229,7 +215,7 @@ impl Session {
                 let bytes: usize = all.map(|setup| setup.request.len()).sum();
                 // Inside a transaction, a setting takes effect only if the transaction commits. The session does not track commits.
                 let in_transaction = self.transaction.is_some_and(|(_, end)| end.is_none());
-                if bytes > SETUP_BYTES_MAX || !is_buffered || in_transaction || self.subscriber.is_some() {
+                if bytes > SETUP_BYTES_MAX || !is_buffered || in_transaction {
                     self.pin_to_node();
                 }
             }
@@ -269,8 +255,10 @@ impl Session {
         while scanned < bytes.len() {
             // The node does not know all reasons for which a connection is pinned, so even that one may get a handover.
             if self.handover.is_some() || (bytes[scanned] == HANDOVER && !self.replies.is_incomplete()) {
-                let handover = self.handover.get_or_insert_default();
-                handover.extend(bytes[scanned..].iter().take(HANDOVER_BYTES_MAX - handover.len()));
+                let handover = self.handover.get_or_insert_with(|| self.buffer.with_same_budget());
+                if !self.is_pinned {
+                    handover.add(/* number */ 0, &bytes[scanned..]);
+                }
                 return scanned;
             }
             let Ok((used, ended)) = self.replies.scan(&bytes[scanned..]) else {
@@ -298,9 +286,7 @@ impl Session {
             if let Some((_, setup)) = self.pending_setup.pop_front_if(|(number, _)| *number == self.answered)
                 && !self.replies.was_error()
             {
-                self.applied_setup.retain(|earlier| earlier.setting != setup.setting);
-                self.applied_setup.push(setup);
-                self.routing_settings = RoutingSettings::after(&self.applied_setup);
+                self.apply_setup(setup);
             }
             if self.scripts == Scripts::Moved && self.replies.had_nested_noscript() {
                 self.scripts = Scripts::Lost;
@@ -309,6 +295,13 @@ impl Session {
             self.oldest_since = now;
         }
         bytes.len()
+    }
+
+    /// Records that a setup request has succeeded.
+    fn apply_setup(&mut self, setup: SetupRequest) {
+        self.applied_setup.retain(|earlier| earlier.setting != setup.setting);
+        self.applied_setup.push(setup);
+        self.routing_settings = RoutingSettings::after(&self.applied_setup);
     }
 
     /// Records that the replies have been forwarded to the client.
@@ -321,10 +314,12 @@ impl Session {
         if self.scripts == Scripts::Sent {
             self.scripts = Scripts::Moved;
         }
+        self.apply_setting_outcomes();
         if let Some(handover) =
             self.handover.take_if(|_| self.subscriber.as_ref().is_none_or(|subscriber| !subscriber.is_confirmed))
         {
-            let request = handover[1..].strip_prefix(b"\r\n").filter(|request| split_arguments(request).is_some());
+            let request = handover.all().strip_prefix(&[HANDOVER, b'\r', b'\n']);
+            let request = request.filter(|request| split_arguments(request).is_some());
             self.replacement = request.map(|request| (self.answered, request.to_vec()));
         }
     }
@@ -439,81 +434,6 @@ impl Session {
         let replacement = self.replacement.as_ref().filter(|(number, _)| *number == self.answered);
         let replayed = replacement.map_or(first, |(_, request)| request);
         [with_remaining_timeout(replayed, waited).as_deref().unwrap_or(replayed), &all[first.len()..]].concat()
-    }
-}
-
-/// Determines a request's command and its effect on the connection from its first bytes. `request` is the whole request, or
-/// empty if it was too large to buffer.
-fn classify(head: &[u8], request: &[u8]) -> (Option<&'static Spec>, Effect) {
-    // Skip the argument count and the length lines: `*2`, `$3`, `GET`, `$1`, …
-    let mut words = head.split(|byte| *byte == b'\n').skip(2).step_by(2).map(<[u8]>::trim_ascii_end);
-    let Some(name) = words.next() else { return (None, Effect::Pins) };
-    let spec = Spec::of(&[name, words.clone().next().unwrap_or_default()]);
-    (spec, spec.map_or(Effect::None, |spec| effect(spec, words, request)))
-}
-
-/// Whether a command is safe to execute twice.
-fn is_repeatable(spec: &Spec, request: &[u8]) -> bool {
-    match spec.access {
-        // `$` stands for the last entry at the time of the first execution. Later, it would skip the entries of the meantime.
-        _ if spec.id == Id::Xread => split_arguments(request).is_some_and(|words| !words.contains(&&b"$"[..])),
-        // A command without keys is safe if the node answers it without accessing the store.
-        Access::None => spec.plan == Plan::Local,
-        Access::Read => true,
-        Access::Write => false,
-        // These commands access keys that are not among their arguments, as `SCAN` and `FLUSHDB` do.
-        Access::All => !spec.is_flush(),
-    }
-}
-
-/// Whether nodes answer a command within seconds, regardless of the data.
-fn is_fast(spec: &Spec) -> bool {
-    !spec.is_blocking() && spec.access != Access::All && !matches!(spec.group, "scripting" | "transactions")
-}
-
-fn effect<'a>(spec: &Spec, mut words: impl Iterator<Item = &'a [u8]>, request: &[u8]) -> Effect {
-    let subcommand = words.next().unwrap_or_default().to_ascii_lowercase();
-    let setting = |subcommand: &[u8]| Effect::ChangesSetting([spec.name.as_bytes(), b" ", subcommand].concat());
-    match spec.id {
-        id if pins_to_node(id, &subcommand) => Effect::Pins,
-        id if changes_subscriptions(id) => Effect::ChangesSubscriptions,
-        // HELLO without arguments is a query, and changes no setting.
-        Id::Hello if subcommand.is_empty() => Effect::None,
-        // A HELLO replaces only an earlier HELLO with the same options, because omitted options stay in effect.
-        Id::Hello => setting(hello_options(request).as_bytes()),
-        Id::Auth | Id::Select => setting(b""),
-        // Without options, it is a query.
-        Id::Annulus if subcommand == b"consistency" && words.next().is_some_and(|word| !word.is_empty()) => {
-            setting(b"")
-        }
-        Id::Client => match subcommand.as_slice() {
-            b"setname" | b"no-touch" | b"no-evict" => setting(&subcommand),
-            // The library name and version are separate settings.
-            b"setinfo" => setting(&words.next().unwrap_or_default().to_ascii_lowercase()),
-            _ => Effect::None,
-        },
-        Id::Multi | Id::Watch => Effect::StartsTransaction { by_multi: spec.id == Id::Multi },
-        Id::Exec | Id::Discard | Id::Unwatch => Effect::EndsTransaction(spec.id),
-        Id::Reset | Id::Quit => Effect::Pins,
-        _ => Effect::None,
-    }
-}
-
-/// Returns the names of the options of a HELLO request, in a fixed order.
-fn hello_options(request: &[u8]) -> &'static str {
-    let words = split_arguments(request).unwrap_or_default();
-    let (mut has_auth, mut has_name, mut index) = (false, false, 2_usize);
-    while let Some(option) = words.get(index) {
-        let is_auth = option.eq_ignore_ascii_case(b"auth");
-        has_auth |= is_auth;
-        has_name |= !is_auth;
-        index += if is_auth { 3 } else { 2 };
-    }
-    match (has_auth, has_name) {
-        (true, true) => "auth setname",
-        (true, false) => "auth",
-        (false, true) => "setname",
-        (false, false) => "",
     }
 }
 

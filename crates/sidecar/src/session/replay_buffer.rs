@@ -3,6 +3,7 @@
 //!
 //! The caller numbers the requests of a connection consecutively, and identifies each request by that `number`.
 
+use annulus_redis::protocol::HANDOVER_BYTES_MAX;
 use bytes::{Buf, BytesMut};
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -10,6 +11,7 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 /// Maximum number of bytes buffered for one connection.
 const BYTES_MAX: usize = 8 << 20;
+const _: () = assert!(BYTES_MAX >= HANDOVER_BYTES_MAX);
 
 /// The memory budget for the replay buffers of all connections.
 #[derive(Debug)]
@@ -54,6 +56,11 @@ impl ReplayBuffer {
         let mut buffer = Self::default();
         buffer.budget = Some(budget.clone());
         buffer
+    }
+
+    /// Creates an empty buffer that draws on the budget of this one.
+    pub(super) fn with_same_budget(&self) -> Self {
+        self.budget.as_ref().map_or_else(Self::default, Self::new)
     }
 
     /// Whether request `number` and all later requests are buffered.

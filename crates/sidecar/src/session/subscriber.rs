@@ -1,7 +1,8 @@
 //! Tracks a connection from its first subscription command on.
 //!
 //! Its replies no longer match its requests one to one, so the session does not know which requests are unanswered. It keeps the last
-//! few instead. A node that shuts down says in a [handover](annulus_redis::protocol::HANDOVER) how many it has answered.
+//! few instead. A node that shuts down says in a [handover](annulus_redis::protocol::HANDOVER) how many it has answered,
+//! and which of its setup requests have succeeded.
 
 use super::{Scripts, Session};
 
@@ -15,6 +16,31 @@ pub(super) struct Subscriber {
     pub(super) first: u64,
     /// Whether that node has confirmed a subscription command.
     pub(super) is_confirmed: bool,
+}
+
+/// A node's handover of a subscriber.
+struct Handover<'a> {
+    /// The number of the first request that the node has not answered.
+    unanswered: u64,
+    /// The numbers of setup requests, and whether each has succeeded.
+    setting_outcomes: Vec<(u64, bool)>,
+    /// Continues the subscriptions on another node.
+    request: &'a [u8],
+}
+
+impl<'a> Handover<'a> {
+    /// `first` is the number of the request from which the node counts.
+    fn parse(bytes: &'a [u8], first: u64) -> Option<Self> {
+        let line_end = bytes.iter().position(|byte| *byte == b'\n')?;
+        let mut words = std::str::from_utf8(bytes.get(1..line_end)?).ok()?.split_ascii_whitespace();
+        let number = |index: &str| first.checked_add(index.parse().ok()?);
+        let outcome = |word: &str| Some((number(word.get(1..)?)?, word.starts_with('+')));
+        Some(Self {
+            unanswered: number(words.next()?)?,
+            setting_outcomes: words.map(outcome).collect::<Option<_>>()?,
+            request: &bytes[line_end + 1..],
+        })
+    }
 }
 
 impl Session {
@@ -59,14 +85,28 @@ impl Session {
         self.answered = number;
     }
 
+    fn parse_handover(&self) -> Option<Handover<'_>> {
+        Handover::parse(self.handover.as_ref()?.all(), self.subscriber.as_ref()?.first)
+    }
+
+    /// Applies or drops the setup requests whose outcomes the handover reports.
+    pub(super) fn apply_setting_outcomes(&mut self) {
+        let outcomes = self.parse_handover().map(|handover| handover.setting_outcomes).unwrap_or_default();
+        for (answered, has_succeeded) in outcomes {
+            if let Some((_, setup)) = self.pending_setup.pop_front_if(|(number, _)| *number == answered)
+                && has_succeeded
+            {
+                self.apply_setup(setup);
+            }
+        }
+    }
+
     /// Returns the number of the first unanswered request, and the request that continues the subscriptions on another node.
     pub(super) fn resumption(&self) -> Option<(u64, &[u8])> {
-        let (subscriber, handover) = (self.subscriber.as_ref()?, self.handover.as_ref()?);
-        let end = handover.iter().position(|byte| *byte == b'\n')?;
-        let count: u64 = std::str::from_utf8(handover.get(1..end)?).ok()?.trim_end().parse().ok()?;
-        let unanswered = subscriber.first.checked_add(count)?;
+        let Handover { unanswered, request, .. } = self.parse_handover()?;
         let can_replay = (self.answered..=self.sent).contains(&unanswered) && self.buffer.has(unanswered);
-        can_replay.then(|| (unanswered, &handover[end + 1..]))
+        let are_settings_known = self.pending_setup.iter().all(|(number, _)| *number >= unanswered);
+        (can_replay && are_settings_known).then_some((unanswered, request))
     }
 
     /// Returns the request that must follow the setup requests on the next node, if the connection has subscribed.

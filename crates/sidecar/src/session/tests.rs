@@ -221,6 +221,27 @@ fn subscriber_with_untracked_settings_is_closed_without_seeing_its_handover() {
 }
 
 #[test]
+fn subscriber_is_closed_if_its_handover_exceeds_the_budget() {
+    let mut session = session_after(&["SUBSCRIBE a"], CONFIRMATION);
+    hand_over(&mut session, &format!("@1\r\n{}", "x".repeat(REPLAY_BUDGET_BYTES)));
+    assert!(!session.can_fail_over());
+}
+
+#[test]
+fn subscriber_restores_the_settings_that_its_node_has_accepted() {
+    let lines = ["SELECT 1", "SUBSCRIBE a", "SELECT 2", "CLIENT SETNAME a", "SELECT 99", "SELECT 3"];
+    let mut session = session_after(&lines, &format!("+OK\r\n{CONFIRMATION}"));
+    hand_over(&mut session, "@4 +1 +2 -3\r\nstate");
+    assert!(session.can_fail_over());
+    assert_eq!(session.setup_requests(), (request("SELECT 2") + &request("CLIENT SETNAME a")).as_bytes());
+    session.record_resumption();
+    assert_eq!(session.unanswered_requests(session.last_activity), request("SELECT 3").as_bytes());
+    hand_over(&mut session, "@1 +0\r\nstate");
+    assert!(session.can_fail_over());
+    assert_eq!(session.setup_requests(), (request("CLIENT SETNAME a") + &request("SELECT 3")).as_bytes());
+}
+
+#[test]
 fn blocked_read_of_new_entries_is_replayed_only_with_the_id_that_its_node_has_resolved() {
     let blocked = || session_after(&["XREAD BLOCK 0 STREAMS s $", "PING"], "");
     assert_eq!(blocked().on_disconnect(Disconnect::Abrupt), Recovery::Close);

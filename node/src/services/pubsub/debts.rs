@@ -40,6 +40,10 @@ impl Debts {
         self.version
     }
 
+    pub(super) fn needs_witness(&self) -> bool {
+        self.needs_witness
+    }
+
     /// Returns the version that a witness must have before a debt is acknowledged.
     pub(super) fn required_version(&self) -> u64 {
         self.required_version

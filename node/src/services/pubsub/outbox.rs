@@ -108,6 +108,11 @@ impl Outboxes {
         (outbox, AbortOnDropHandle::new(tokio::spawn(sender.run(self.peers.clone(), member))))
     }
 
+    /// Whether nodes of the current ring acknowledge a message only once another node knows of it.
+    pub(super) fn needs_witness(&self) -> bool {
+        self.ledger.debts.borrow().needs_witness()
+    }
+
     /// The backlogs share the entries that go to all members.
     pub(super) fn backlog_bytes_max(&self) -> usize {
         self.limits.peer_queue_bytes_max / BURST_FACTOR
