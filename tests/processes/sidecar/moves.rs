@@ -85,6 +85,46 @@ fn subscribers_get_every_message_exactly_once_during_a_rolling_restart() -> anyh
     })
 }
 
+/// Subscribes in RESP3, and returns the connection with the number of its node.
+fn subscribe(sidecar: &Sidecar, channels: &[String]) -> anyhow::Result<(redis::Connection, usize)> {
+    let mut connection =
+        redis::Client::open(format!("redis://localhost:{}/?protocol=resp3", sidecar.port))?.get_connection()?;
+    let (node, _) = node_and_client_id(&mut connection)?;
+    connection.subscribe_resp3(channels)?;
+    Ok((connection, node.into()))
+}
+
+#[test]
+#[ignore = "slow: make unit-system"]
+fn subscriber_moves_with_thousands_of_channels() -> anyhow::Result<()> {
+    let (_users, ring, sidecar) = ring_and_sidecar()?;
+    let channels = Vec::from_iter((0..6000).map(|number| format!("socket.io#/#room:{number:036}#")));
+    let (mut subscriber, node) = subscribe(&sidecar, &channels)?;
+    redis::cmd("PING").exec(&mut subscriber)?;
+    restart(&ring, node)?;
+    let client: String = redis::cmd("CLIENT").arg("INFO").query(&mut subscriber)?;
+    ensure!(client.contains(" sub=6000 "), "{client}");
+    Ok(())
+}
+
+#[test]
+#[ignore = "slow: make unit-system"]
+fn subscriber_keeps_the_settings_that_it_changes_after_subscribing() -> anyhow::Result<()> {
+    let (_users, ring, sidecar) = ring_and_sidecar()?;
+    let (mut subscriber, mut node) = subscribe(&sidecar, &[String::from("news")])?;
+    for (name, database) in [("first", 1), ("second", 2)] {
+        redis::cmd("CLIENT").arg("SETNAME").arg(name).exec(&mut subscriber)?;
+        redis::cmd("SELECT").arg(database).exec(&mut subscriber)?;
+        ensure!(redis::cmd("SELECT").arg(99).exec(&mut subscriber).is_err());
+        restart(&ring, node)?;
+        let client: String = redis::cmd("CLIENT").arg("INFO").query(&mut subscriber)?;
+        let fields = [format!("name={name}"), format!("db={database}"), String::from("sub=1")];
+        ensure!(fields.iter().all(|field| client.split(' ').any(|found| found == field)), "{client}");
+        node = node_and_client_id(&mut subscriber)?.0.into();
+    }
+    Ok(())
+}
+
 #[test]
 #[ignore = "slow: make unit-system"]
 fn blocked_read_gets_the_first_entry_that_is_added_while_it_moves() -> anyhow::Result<()> {
