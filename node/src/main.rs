@@ -53,9 +53,12 @@ enum Command {
 
 fn main() -> anyhow::Result<()> {
     annulus_version::init(annulus_version::source_commit!());
-    // The operator sets this variable to check a new volume. It is not a flag, because `spec.image` may be an earlier release.
+    // The operator sets these variables to check a new volume. They are not flags, because `spec.image` may be an earlier release.
     if let Ok(needed_mebibytes) = std::env::var("ANNULUS_CHECK_FREE_MIB") {
-        check_volume(Path::new("."), needed_mebibytes.parse().context("parsing ANNULUS_CHECK_FREE_MIB")?)?;
+        check_free_space(Path::new("."), needed_mebibytes.parse().context("parsing ANNULUS_CHECK_FREE_MIB")?)?;
+    }
+    if std::env::var_os("ANNULUS_CHECK_WRITE").is_some() {
+        check_write(Path::new("."))?;
     }
     let arguments = Arguments::parse();
     let filter = std::env::var("RUST_LOG").ok().and_then(|filter| log_filter::parse(&filter).ok());
@@ -81,15 +84,20 @@ fn main() -> anyhow::Result<()> {
     }
 }
 
-/// Fails if a node could not store its data in `directory`, because that lacks free space or is not writable.
+/// Fails if the file system of `directory` has too little free space.
 #[allow(clippy::useless_conversion, reason = "block counts have 32 bits on macOS")]
-fn check_volume(directory: &Path, needed_mebibytes: u64) -> anyhow::Result<()> {
+fn check_free_space(directory: &Path, needed_mebibytes: u64) -> anyhow::Result<()> {
     let disk = nix::sys::statvfs::statvfs(directory).context("reading the free space")?;
     let free = (u64::from(disk.blocks_available()) * disk.fragment_size()) >> 20;
     anyhow::ensure!(
         free >= needed_mebibytes,
         "its file system has {free} MiB free, but a node needs {needed_mebibytes} MiB"
     );
+    Ok(())
+}
+
+/// Fails if this process cannot store data in `directory`.
+fn check_write(directory: &Path) -> anyhow::Result<()> {
     write_and_remove_file(directory).map_err(|error| {
         anyhow::anyhow!("the node's user cannot write to it: {error}; check that its driver applies fsGroup")
     })
@@ -129,14 +137,18 @@ fn build_runtime(threads: Option<usize>) -> std::io::Result<tokio::runtime::Runt
 #[test]
 fn volume_must_have_free_space_and_be_writable() -> anyhow::Result<()> {
     let directory = tempfile::tempdir()?;
-    check_volume(directory.path(), 1)?;
-    assert!(check_volume(directory.path(), u64::MAX).is_err_and(|error| error.to_string().contains("MiB free")));
+    check_free_space(directory.path(), 1)?;
+    check_write(directory.path())?;
+    assert!(
+        check_free_space(directory.path(), u64::MAX).is_err_and(|error| error.to_string().contains("MiB free"))
+    );
 
     // Permissions do not bind root, but nobody can create a file in a removed directory. Its file system still reports free space.
     let handle = File::open(directory.path())?;
     std::fs::remove_dir(directory.path()).context("the check has left a file")?;
     let removed = format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(&handle));
-    assert!(check_volume(Path::new(&removed), 1).is_err_and(|error| error.to_string().contains("cannot write")));
+    check_free_space(Path::new(&removed), 1)?;
+    assert!(check_write(Path::new(&removed)).is_err_and(|error| error.to_string().contains("cannot write")));
     Ok(())
 }
 

@@ -121,26 +121,18 @@ pub fn volume_check(
         ..Container::default()
     };
     let mut volumes = None;
-    let mut init_containers = None;
     if let NewVolume::Provisioned { free_bytes } = successor.volume {
         let spec = claim_template(cluster, size).spec.unwrap_or_default();
         let claim = Some(PersistentVolumeClaimTemplate { metadata: None, spec });
         let ephemeral = Some(EphemeralVolumeSource { volume_claim_template: claim });
-        let data = Volume { name: "data".to_owned(), ephemeral, ..Volume::default() };
-        let preparing = preparing_containers(&pod);
-        let is_needed = |volume: &&Volume| preparing.iter().any(|container| mounts(container, &volume.name));
-        volumes =
-            Some([data].into_iter().chain(pod.volumes.iter().flatten().filter(is_needed).cloned()).collect());
-        init_containers = (!preparing.is_empty()).then_some(preparing);
+        volumes = Some(vec![Volume { name: "data".to_owned(), ephemeral, ..Volume::default() }]);
         container.volume_mounts = Some(vec![mount("data", "/data", false)]);
         container.working_dir = Some("/data".to_owned());
-        // Images before version 0.10.0 ignore this variable, and those before 0.11.0 do not test a write.
-        let (name, value) = ("ANNULUS_CHECK_FREE_MIB".to_owned(), Some((free_bytes >> 20).to_string()));
-        container.env = Some(vec![EnvVar { name, value, value_from: None }]);
+        container.env = Some(check_variables(&pod, free_bytes));
     }
     template.spec = Some(PodSpec {
         containers: vec![container],
-        init_containers,
+        init_containers: None,
         volumes,
         affinity: Some(affinity(cluster, successor, pod.affinity.clone().unwrap_or_default())),
         topology_spread_constraints: None,
@@ -157,14 +149,20 @@ pub fn volume_check(
     }
 }
 
-/// Returns the init containers that prepare a node's volume, for example by changing its owner. Native sidecars do not count.
-fn preparing_containers(pod: &PodSpec) -> Vec<Container> {
-    let prepares = |container: &&Container| container.restart_policy.is_none() && mounts(container, "data");
-    pod.init_containers.iter().flatten().filter(prepares).cloned().collect()
+/// Returns the variables that tell the node's program what to check. An image that predates a variable ignores it.
+fn check_variables(node_pod: &PodSpec, free_bytes: u64) -> Vec<EnvVar> {
+    let variable =
+        |name: &str, value: String| EnvVar { name: name.to_owned(), value: Some(value), value_from: None };
+    let mut variables = vec![variable("ANNULUS_CHECK_FREE_MIB", (free_bytes >> 20).to_string())];
+    // An init container may be what makes the volume writable. The check does not run it, because its other effects are unknown.
+    if !node_pod.init_containers.iter().flatten().any(mounts_data) {
+        variables.push(variable("ANNULUS_CHECK_WRITE", true.to_string()));
+    }
+    variables
 }
 
-fn mounts(container: &Container, volume: &str) -> bool {
-    container.volume_mounts.iter().flatten().any(|mount| mount.name == volume)
+fn mounts_data(container: &Container) -> bool {
+    container.volume_mounts.iter().flatten().any(|mount| mount.name == "data")
 }
 
 /// Restricts the nodes' affinity to the suitable places. Hosts are avoided by their pods, because Karpenter provisions no host for a pod

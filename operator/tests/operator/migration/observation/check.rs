@@ -87,27 +87,29 @@ async fn check_whose_pod_never_starts_is_repeated() {
     }
 }
 
-/// With a driver that ignores `fsGroup`, an init container makes the volume writable.
+/// With a driver that ignores `fsGroup`, an init container may make the volume writable.
 #[tokio::test]
-async fn check_runs_the_init_containers_that_prepare_the_volume() {
-    let mut fixture = Fixture::new(&json!({}), ["slow", "10Gi", "10Gi"]);
-    let mounts = json!([{"name": "data", "mountPath": "/data"}, {"name": "scripts", "mountPath": "/scripts"}]);
-    let template = json!({
-        "initContainers": [
-            {"name": "chown", "volumeMounts": mounts},
-            {"name": "unrelated"},
-            {"name": "sidecar", "restartPolicy": "Always", "volumeMounts": mounts},
-        ],
-        "volumes": [{"name": "scripts", "emptyDir": {}}, {"name": "unrelated", "emptyDir": {}}],
-    });
-    fixture.cluster.spec.pod_template = serde_json::from_value(template).unwrap();
-    fixture.create_stateful_set(|_| ());
-    let snapshot = fixture.edit(json!({"storageClassName": "fast"})).await;
-    let (set, successor) = (snapshot.stateful_set.unwrap(), snapshot.volume_check.unwrap());
-    let job = volume_check(&fixture.cluster, &set, &successor, None, &[]);
-    let pod = job.spec.unwrap().template.spec.unwrap();
-    assert_eq!(Vec::from_iter(pod.init_containers.iter().flatten().map(|container| &container.name)), ["chown"]);
-    assert_eq!(Vec::from_iter(pod.volumes.iter().flatten().map(|volume| &volume.name)), ["data", "scripts"]);
+async fn check_writes_to_the_volume_unless_an_init_container_mounts_it() {
+    for (mounted, should_write) in [("scripts", true), ("data", false)] {
+        let mut fixture = Fixture::new(&json!({}), ["slow", "10Gi", "10Gi"]);
+        let template = json!({
+            "initContainers": [{"name": "first", "volumeMounts": [{"name": mounted, "mountPath": "/mounted"}]}],
+            "volumes": [{"name": "scripts", "emptyDir": {}}],
+        });
+        fixture.cluster.spec.pod_template = serde_json::from_value(template).unwrap();
+        fixture.create_stateful_set(|_| ());
+        let snapshot = fixture.edit(json!({"storageClassName": "fast"})).await;
+        let job = volume_check(
+            &fixture.cluster,
+            &snapshot.stateful_set.unwrap(),
+            &snapshot.volume_check.unwrap(),
+            None,
+            &[],
+        );
+        let pod = job.spec.unwrap().template.spec.unwrap();
+        let writes = pod.containers[0].env.iter().flatten().any(|variable| variable.name == "ANNULUS_CHECK_WRITE");
+        assert_eq!((writes, pod.init_containers), (should_write, None), "{mounted}");
+    }
 }
 
 #[tokio::test]
