@@ -25,6 +25,10 @@ replicas: 1
 # instead of a ClusterRole.
 watchNamespaces: []
 
+# Storage classes with the reclaim policy Retain, such as [topolvm], in which the operator frees the temporary volumes of its checks.
+# List only classes that give each claim storage of its own. The operator then gets the permission to patch all PersistentVolumes.
+freeCheckVolumesIn: []
+
 # Interval at which a cluster is reconciled even if nothing has changed, in seconds.
 resyncSeconds: 30
 # Timeout for the operator's requests to nodes, in milliseconds.

@@ -67,6 +67,8 @@ pub struct Operator {
     pub requeue_interval: Duration,
     /// The namespaces to watch, or all if empty.
     pub namespaces: BTreeSet<String>,
+    /// The storage classes in which the operator may free the retained volumes of its checks.
+    pub free_check_volumes_in: Vec<String>,
     recorder: Recorder,
     /// The state of each cluster, by its UID.
     cache: Mutex<BTreeMap<String, ClusterCache>>,
@@ -85,6 +87,7 @@ impl Operator {
             resync_interval: Duration::from_secs(30),
             requeue_interval: REQUEUE_INTERVAL,
             namespaces: BTreeSet::new(),
+            free_check_volumes_in: Vec::new(),
             recorder,
             cache: Mutex::default(),
         }

@@ -74,6 +74,9 @@ struct Run {
     /// namespace.
     #[arg(long, env = "ANNULUS_NODE_USER", default_value_t = NODE_USER, value_parser = clap::value_parser!(i64).range(0..))]
     node_user: i64,
+    /// Comma-separated storage classes with the reclaim policy Retain in which the temporary volumes of checks are freed.
+    #[arg(long, env = "ANNULUS_FREE_CHECK_VOLUMES_IN", value_delimiter = ',')]
+    free_check_volumes_in: Vec<String>,
     /// Namespace of the leader election Lease (default: the operator's namespace).
     #[arg(long, env = "ANNULUS_LEASE_NAMESPACE")]
     lease_namespace: Option<String>,
@@ -196,6 +199,7 @@ async fn run_as_leader(
         let node_timeout = Duration::from_millis(options.node_timeout_ms);
         let mut operator = Operator::new(client, node_timeout, defaults, metrics.clone());
         operator.resync_interval = Duration::from_secs(options.resync_seconds);
+        operator.free_check_volumes_in = options.free_check_volumes_in;
         operator.namespaces = options.scope.namespaces();
         let controller = Arc::new(operator).run(stopped);
         // If the lease is lost, cancel running reconciliations immediately, because another operator may now be the leader.

@@ -4,10 +4,10 @@ use crate::harness::{
     WAIT_TIMEOUT, clean_up, cluster, eventually, kill_operator, load, verify_without_errors, wait_for_condition,
 };
 use crate::hosts::pods_by_host;
+use crate::upgrade::helm;
 use annulus_tests::kvc::{Kvc, kubectl_ok};
 use anyhow::{Context, ensure};
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
-use k8s_openapi::api::rbac::v1::{ClusterRole, PolicyRule};
 use kube::api::ListParams;
 use kube::{Api, ResourceExt};
 use serde_json::json;
@@ -15,7 +15,6 @@ use std::time::Duration;
 
 const SLOWLY: &str = r#"{"spec": {"rebalance": {"maxBytesPerSecond": 65536}}}"#;
 const FULL_SPEED: &str = r#"{"spec": {"rebalance": null}}"#;
-const OPERATOR_ROLE: &str = "annulus-operator";
 /// Timeout for replacing all volumes.
 const MIGRATION_TIMEOUT: Duration = Duration::from_secs(600);
 
@@ -157,33 +156,28 @@ async fn wait_for_check_volumes(kvc: &Kvc, count: usize) -> anyhow::Result<()> {
     .await
 }
 
-async fn set_operator_rules(rules: &[PolicyRule]) -> anyhow::Result<()> {
-    let patch = format!("--patch={}", json!({"rules": rules}));
-    kubectl_ok(&["patch", "clusterrole", OPERATOR_ROLE, "--type=merge", &patch], "").await.map(drop)
+async fn free_check_volumes_in(classes: &[&str]) -> anyhow::Result<()> {
+    helm(&format!(
+        "upgrade annulus ../charts/annulus --reuse-values --set-json freeCheckVolumesIn={}",
+        json!(classes)
+    ))
+    .await
 }
 
 #[tokio::test]
 #[ignore = "needs a Kubernetes: make e2e"]
 async fn retained_volumes_of_checks_are_freed_or_else_reported() -> anyhow::Result<()> {
     let kvc = cluster("migration-retain", 3, "").await?;
-    // The role of an earlier chart cannot change volumes.
-    let rules = Api::<ClusterRole>::all(kvc.client()).get(OPERATOR_ROLE).await?.rules.unwrap_or_default();
-    let mut earlier_rules = rules.clone();
-    earlier_rules.retain(|rule| rule.resources.iter().flatten().all(|resource| resource != "persistentvolumes"));
-    set_operator_rules(&earlier_rules).await?;
-    let with_earlier_role = async {
-        kvc.patch(r#"{"spec": {"storage": {"storageClassName": "standard-retain"}}}"#).await?;
-        wait_until_migrated(&kvc, 3, "standard-retain 1Gi").await?;
-        wait_for_check_volumes(&kvc, 3).await
-    };
-    let result = with_earlier_role.await;
-    set_operator_rules(&rules).await?;
-    result?;
-    wait_for_check_volumes(&kvc, 0).await?;
+    kvc.patch(r#"{"spec": {"storage": {"storageClassName": "standard-retain"}}}"#).await?;
+    wait_until_migrated(&kvc, 3, "standard-retain 1Gi").await?;
+    wait_for_check_volumes(&kvc, 3).await?;
 
+    free_check_volumes_in(&["standard-retain"]).await?;
+    wait_for_check_volumes(&kvc, 0).await?;
     kvc.patch(r#"{"spec": {"storage": {"size": "512Mi"}}}"#).await?;
     wait_until_migrated(&kvc, 3, "standard-retain 512Mi").await?;
     wait_for_check_volumes(&kvc, 0).await?;
+    free_check_volumes_in(&[]).await?;
     let with_data = volumes_of(&kvc, "data-kv-").await?;
     ensure!(with_data.len() >= 6, "the old volumes of the nodes were not retained: {with_data:?}");
     let patch = r#"--patch={"spec": {"persistentVolumeReclaimPolicy": "Delete"}}"#;

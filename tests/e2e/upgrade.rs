@@ -49,7 +49,7 @@ async fn helm_upgrade_and_rollback_under_load_lose_no_data() -> anyhow::Result<(
     clean_up(&kvc).await
 }
 
-async fn helm(command: &str) -> anyhow::Result<()> {
+pub async fn helm(command: &str) -> anyhow::Result<()> {
     let output = Command::new("helm")
         .args(command.split(' '))
         .args(["--namespace=annulus-system", "--wait"])

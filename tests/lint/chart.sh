@@ -33,8 +33,10 @@ helm template annulus charts/annulus --api-versions admissionregistration.k8s.io
   --set registry=example.com:5000/team/ >"$work/registry.yaml"
 [[ $(grep -cE '"example.com:5000/team/annulus-(node|operator):' "$work/registry.yaml") == 4 ]]
 if grep -n ghcr.io "$work/registry.yaml"; then exit 1; fi
-# An operator that is restricted to namespaces may not change the PersistentVolumes of others.
-if grep -A1 -F '[persistentvolumes]' "$work/numbers.yaml" | grep patch; then exit 1; fi
+# The operator may change PersistentVolumes only on request.
+if grep -A1 -F '[persistentvolumes]' "$work/registry.yaml" | grep patch; then exit 1; fi
+helm template annulus charts/annulus --set 'freeCheckVolumesIn={a,b}' >"$work/free.yaml"
+[[ $(grep -A1 -F '[persistentvolumes]' "$work/free.yaml") == *patch* && $(<"$work/free.yaml") == *'value: "a,b"'* ]]
 # Flux appends `+DIGEST` to the version of a chart from an OCI repository. Labels must stay valid with any version. The second is
 # truncated just after a dot.
 long=0.11.0-$(printf 'a%.0s' {1..47}).bbbbbbb.c

@@ -56,6 +56,10 @@ spec:
               value: {{ include "annulus.name" . }}
             - name: ANNULUS_HTTP
               value: "[::]:8080"
+            {{- with .Values.freeCheckVolumesIn }}
+            - name: ANNULUS_FREE_CHECK_VOLUMES_IN
+              value: {{ join "," . | quote }}
+            {{- end }}
             {{- /* The operator has a default for each. */}}
             {{- range $name, $value := dict "ANNULUS_RESYNC_SECONDS" .Values.resyncSeconds "ANNULUS_NODE_TIMEOUT_MS" .Values.nodeTimeoutMs "ANNULUS_LOG_FORMAT" (.Values.log).format "RUST_LOG" (.Values.log).filter }}
             {{- with $value }}

@@ -67,13 +67,6 @@ rules:
   - apiGroups: [""]
     resources: [persistentvolumeclaims]
     verbs: [get, list, watch, patch, delete]
-  {{- if not $namespace }}
-  # The empty volume of the check before a replacement gets the reclaim policy Delete. An operator that is restricted to
-  # namespaces lacks this permission, because it covers the volumes of all namespaces.
-  - apiGroups: [""]
-    resources: [persistentvolumes]
-    verbs: [patch]
-  {{- end }}
   # Backups and restores, where the spec asks for them, and the check before a volume is replaced.
   - apiGroups: [batch]
     resources: [cronjobs]
@@ -124,6 +117,12 @@ rules:
   - apiGroups: [""]
     resources: [persistentvolumes]
     verbs: [get, list]
+  {{- if .Values.freeCheckVolumesIn }}
+  # The temporary volume of the check before a replacement gets the reclaim policy Delete.
+  - apiGroups: [""]
+    resources: [persistentvolumes]
+    verbs: [patch]
+  {{- end }}
   # Whether volumes can grow to spec.storage.maxSize, and how their replacements are provisioned.
   - apiGroups: [storage.k8s.io]
     resources: [storageclasses]

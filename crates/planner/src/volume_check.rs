@@ -2,6 +2,7 @@
 //!
 //! A result expires, because the hosts change. But each run provisions a volume, which a storage class may retain. A check is therefore
 //! not repeated while its last volume is [retained](Migration::retained_check_volume), so each replacement leaves at most one behind.
+//! The exception is a node that must leave its host. Nobody may be present to free a volume, so each attempt to move it gets a check.
 
 use super::{Migration, Observed, VolumeCheck};
 
@@ -48,7 +49,9 @@ impl Migration {
         let Some(volume) = &self.retained_check_volume else { return job };
         let obstacle =
             format!("the check is not repeated while PersistentVolume {volume} of its last run is retained");
+        let must_leave_host = !self.evicted.is_empty() || !self.cordoned.is_empty();
         match job {
+            VolumeCheck::NotStarted if must_leave_host => job,
             VolumeCheck::NotStarted => VolumeCheck::Failing(obstacle),
             VolumeCheck::Failing(why) => VolumeCheck::Failing(format!("{why}; {obstacle}")),
             VolumeCheck::Running | VolumeCheck::Passed => job,

@@ -1,6 +1,7 @@
 //! The actions that prepare the replacement of volumes.
 
 use super::{ActionExecutor, ApplyError, create_or_replace};
+use crate::observe::CheckVolume;
 use crate::ownership::FIELD_MANAGER;
 use crate::{build, observe};
 use k8s_openapi::api::apps::v1::StatefulSet;
@@ -21,19 +22,23 @@ impl ActionExecutor<'_> {
         create_or_replace(&self.api(), &job).await.map_err(|source| ApplyError::Write { target, source })
     }
 
-    /// Sets the reclaim policy of the empty volumes of checks to `Delete`, so that their provisioner frees them once their claims are gone.
-    /// A failure is no error, because not every role allows this. The status names the volumes that remain.
-    pub async fn reclaim_check_volumes(&self) {
+    /// Sets the reclaim policy of the volumes of checks to `Delete`, so that their provisioner frees them once their claims are gone.
+    /// A failure does not stop the reconciliation. The status names the volumes that remain.
+    ///
+    /// Only an administrator can name the `classes` in which this is safe. In others, a new volume may be a directory that claims share.
+    pub async fn reclaim_check_volumes(&self, classes: &[String]) {
         let volumes = Api::<PersistentVolume>::all(self.client.clone());
         let parameters = PatchParams { field_manager: Some(FIELD_MANAGER.to_owned()), ..PatchParams::default() };
-        for volume in self.snapshot.check_volumes.iter().filter(|volume| volume.is_empty) {
+        let is_disposable =
+            |volume: &&CheckVolume| volume.is_provisioned_for_claim && classes.contains(&volume.class);
+        for volume in self.snapshot.check_volumes.iter().filter(is_disposable) {
             // The patch fails if an administrator has given the volume to another claim since it was observed.
             let patch = serde_json::json!({
                 "metadata": {"resourceVersion": volume.resource_version},
                 "spec": {"persistentVolumeReclaimPolicy": "Delete"},
             });
             if let Err(error) = volumes.patch(&volume.name, &parameters, &Patch::Merge(patch)).await {
-                tracing::debug!(%error, volume = volume.name, "cannot reclaim the volume of a check");
+                tracing::warn!(%error, volume = volume.name, "cannot reclaim the volume of a check");
                 return;
             }
         }

@@ -94,7 +94,7 @@ async fn reconcile_cluster(operator: &Operator, cluster: &KeyValueCluster) -> Re
     };
     let desired_unless_paused = desired.as_ref().ok().filter(|desired| !desired.paused);
     if desired_unless_paused.is_some() {
-        executor.reclaim_check_volumes().await;
+        executor.reclaim_check_volumes(&operator.free_check_volumes_in).await;
     }
     let applied = match credentials_error {
         Some(error) => Err(error),

@@ -81,6 +81,7 @@ pub async fn run_operator(server: &ApiServer, is_done: impl Fn(&str) -> bool) ->
     let (timeout, metrics) = (Duration::from_millis(100), Arc::new(Metrics::default()));
     let mut operator = Operator::new(server.client(), timeout, defaults(), metrics.clone());
     operator.requeue_interval = Duration::from_millis(20);
+    operator.free_check_volumes_in = vec![String::from("kept")];
     let (stop_tx, stop_rx) = tokio::sync::oneshot::channel::<()>();
     let wait = async {
         let started = Instant::now();

@@ -17,8 +17,10 @@ pub struct CheckVolume {
     pub resource_version: String,
     /// Name of the claim.
     pub claim: String,
-    /// Whether it was provisioned for that claim, and so has no data. A claim may also bind a volume that existed before.
-    pub is_empty: bool,
+    /// Name of its storage class.
+    pub class: String,
+    /// Whether it was created for that claim. A claim may also bind a volume that existed before, and that may hold data.
+    pub is_provisioned_for_claim: bool,
 }
 
 /// Lists all `PersistentVolumes`. The inner error says that the operator may not.
@@ -52,11 +54,12 @@ fn check_volume(cluster: &KeyValueCluster, volume: &PersistentVolume) -> Option<
     let claim_name = claim.name.clone().filter(|name| build::is_volume_check_claim(cluster, name))?;
     let name = volume.name_any();
     // A provisioner names a volume after the UID of its claim, which nobody knows before that claim exists.
-    let is_empty = claim.uid.as_ref().is_some_and(|uid| name.ends_with(&format!("-{uid}")));
+    let is_provisioned_for_claim = claim.uid.as_ref().is_some_and(|uid| name.ends_with(&format!("-{uid}")));
     (spec.persistent_volume_reclaim_policy.as_deref() == Some("Retain")).then(|| CheckVolume {
         name,
         resource_version: volume.resource_version().unwrap_or_default(),
         claim: claim_name,
-        is_empty,
+        class: spec.storage_class_name.clone().unwrap_or_default(),
+        is_provisioned_for_claim,
     })
 }

@@ -6,7 +6,7 @@ use crate::migration::{replacements, toggle_class};
 use crate::rbac::cluster;
 use crate::world::World;
 use annulus_operator::build::{NewVolume, Successor, volume_check_name, volume_check_prefix};
-use annulus_planner::{Action, CheckOutcome, Reason, VolumeCheck, places_to_avoid};
+use annulus_planner::{Action, CheckOutcome, Migration, Reason, VolumeCheck, places_to_avoid};
 use rand::Rng;
 use rand::seq::IndexedRandom;
 use serde_json::json;
@@ -120,6 +120,15 @@ fn action_that_keeps_failing_leaves_no_further_volume() {
         fleet.settle();
         assert_eq!((replacements(&fleet.world), checks(&mut fleet).retained.len()), (3, expected));
     }
+}
+
+/// The volume of an earlier attempt, for example during a reboot, must not keep a node from being rebuilt.
+#[test]
+fn retained_volume_blocks_the_check_for_an_edit_but_not_for_a_node_that_must_leave_its_host() {
+    let edited = Migration { retained_check_volume: Some(String::from("pvc-1")), ..Migration::default() };
+    assert!(matches!(edited.check_state(VolumeCheck::NotStarted), VolumeCheck::Failing(_)));
+    let evicted = Migration { evicted: [(0, Default::default())].into(), ..edited };
+    assert_eq!(evicted.check_state(VolumeCheck::NotStarted), VolumeCheck::NotStarted);
 }
 
 /// `HOST_SEEDS` sets the number of histories.

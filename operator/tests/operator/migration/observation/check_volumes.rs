@@ -23,7 +23,7 @@ pub fn retained_volume(claim: &str, uid: &str) -> Value {
     let claim = json!({"namespace": "default", "name": claim, "uid": uid});
     json!({
         "metadata": {"name": format!("pvc-{uid}"), "resourceVersion": "5"},
-        "spec": {"claimRef": claim, "persistentVolumeReclaimPolicy": "Retain"},
+        "spec": {"claimRef": claim, "storageClassName": "kept", "persistentVolumeReclaimPolicy": "Retain"},
     })
 }
 
@@ -49,7 +49,11 @@ async fn only_a_volume_that_was_provisioned_for_a_check_is_reclaimed() {
     existed_before["metadata"]["name"] = json!("prepared");
     let mut of_another_namespace = retained_volume(&claim, "2");
     of_another_namespace["spec"]["claimRef"]["namespace"] = json!("other");
+    // Its class may give all claims the same directory.
+    let mut of_an_unlisted_class = retained_volume(&claim, "6");
+    of_an_unlisted_class["spec"]["storageClassName"] = json!("shared");
     let volumes = json!([
+        of_an_unlisted_class,
         existed_before,
         of_another_namespace,
         retained_volume("data-demo-0", "3"),
