@@ -2,7 +2,7 @@
 # Checks that each test in planted.txt passes without its planted bug, and fails with it. `make planted` runs this in the planted copy.
 set -euo pipefail
 cd "${BASH_SOURCE[0]%/*}/../.."
-run=(cargo test --workspace --locked --lib --test nodes)
+run=(cargo test --workspace --locked --lib --test nodes --test algorithms)
 "${run[@]}" --quiet --no-run
 status=0
 while read -r bug test; do

@@ -12,6 +12,9 @@
 
 use std::time::Duration;
 
+/// How often an idempotent request is resent if its stream closes. Nodes that are short of CPU may close a stream every second.
+pub const RESENDS_MAX: usize = 4;
+
 /// One observer's view of one member, for the lifetime of a connection.
 #[derive(Clone, Copy, Debug)]
 pub struct Detector {

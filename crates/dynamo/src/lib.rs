@@ -5,7 +5,8 @@
 //! [`quorum`] counts responses, [`object`] keeps concurrent values as siblings, and [`transaction`] implements `CASPaxos`.
 //! [`collect`] removes tombstones, [`detector`] detects failed nodes, and [`limiter`] throttles the copying of data between nodes.
 //! [`hlc`] is a hybrid logical clock, and [`timestamping`] uses it to order plain writes. [`wait_queue`] orders blocked clients.
-//! [`mod@write`] chooses the steps of a plain write, and [`availability`] finds the partitions that an outage affects.
+//! [`mod@write`] chooses the steps of a plain write, [`replicate`] gets its quorum, and [`read`] that of a read.
+//! [`availability`] finds the partitions that an outage affects.
 //! With [`fitness`] and [`clock_vote`], a node finds out that it is sick, and [`ranking`] then chooses other leaders.
 //!
 //! The crate performs no I/O and uses no clock, environment variable or entropy source. The caller passes in time and
@@ -26,6 +27,8 @@ pub mod object;
 pub mod preference;
 pub mod quorum;
 pub mod ranking;
+pub mod read;
+pub mod replicate;
 pub mod ring;
 pub mod timestamping;
 pub mod token;

@@ -467,6 +467,14 @@ impl Ring {
     }
 }
 
+impl Member {
+    /// Returns the ID by which leases and version vectors name the member: the low 64 bits of its incarnation.
+    #[must_use]
+    pub fn node_id(&self) -> u64 {
+        self.incarnation.as_u64_pair().1
+    }
+}
+
 impl Placement {
     /// Whether the member is in either list.
     #[must_use]

@@ -12,6 +12,7 @@ mod object_history;
 mod object_laws;
 mod object_scenarios;
 mod preference;
+mod protocol;
 mod quorum;
 mod token;
 mod transaction;

@@ -11,7 +11,8 @@ use arc_swap::ArcSwapOption;
 use bytes::Bytes;
 use dynamo::anti_entropy::participants;
 use dynamo::preference::MemberIndex;
-use dynamo::ring::{DATA_LEVEL_1, DocumentError, Placement, Ring, RingView, from_json};
+use dynamo::replicate::LocalRing;
+use dynamo::ring::{DATA_LEVEL_1, DocumentError, Member, Placement, Ring, RingView, from_json};
 use dynamo::token::Token;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -123,11 +124,17 @@ impl InstalledRing {
         &self.view.ring().partitions[self.view.partition(token) as usize]
     }
 
+    /// Returns the part of this ring that the algorithms need.
+    #[must_use]
+    pub(crate) fn local_ring(&self) -> LocalRing {
+        LocalRing { view: self.view.clone(), me: self.me }
+    }
+
     /// Returns the node IDs of the replicas of a token's partition. A node ID is the low 64 bits of the node's incarnation.
     #[must_use]
     pub fn replica_node_ids(&self, token: Token) -> Vec<u64> {
         let members = self.placement(token).replicas().into_iter().filter_map(|index| self.view.member(index));
-        members.map(|member| member.incarnation.as_u64_pair().1).collect()
+        members.map(Member::node_id).collect()
     }
 
     /// Returns the members that share partitions with this node, each with the shared partitions in ascending order.

@@ -102,6 +102,14 @@ impl Object {
         bytes.freeze()
     }
 
+    /// Decodes an object as replicas exchange it: empty input means that the key is absent.
+    ///
+    /// # Errors
+    /// Fails as [`decode`](Object::decode) does.
+    pub fn decode_or_absent(encoded: Bytes) -> Result<Self, CodecError> {
+        if encoded.is_empty() { Ok(Self::default()) } else { Self::decode(encoded) }
+    }
+
     /// Decodes an object. Its values are slices of the input, and keep the whole input buffer alive.
     ///
     /// # Errors

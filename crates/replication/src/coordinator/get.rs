@@ -2,7 +2,7 @@
 //! contains the hash of the local copy, and a replica returns its own copy only if that differs (Cassandra's digest reads). With
 //! `grouped`, the keys of a pipeline share these messages.
 //!
-//! `query` exchanges the messages. On a node that is not a replica, `leaseholder` saves one of them, and `summary` keeps the others
+//! [`dynamo::read`] makes the decisions, and `query` exchanges the messages. On a node that is not a replica, `leaseholder` saves one of them, and `summary` keeps the others
 //! small.
 //!
 //! `repair` merges the responses, and ensures that later reads find the result. `fallbacks` completes a read when too few replicas are
@@ -19,24 +19,21 @@ mod summary;
 pub(super) use large::SMALL_BYTES_MAX;
 
 use super::Coordinator;
-use crate::peers::Peer;
 use crate::quorum::attempt::AttemptError;
 use crate::quorum::codec::{decode_error, decode_object};
 use crate::quorum::{QuorumClient, preference_list};
-use crate::replica::{HashedValue, HolderState, NodeId, OperationGuard, ReadPermit};
+use crate::replica::{HashedValue, HolderState, OperationGuard, ReadPermit};
 use crate::ring_state::InstalledRing;
-use annulus_proto::v1::found;
 use annulus_store::{Consistency, Found, ReadOutcome, RequestError};
 use bytes::Bytes;
 use dynamo::object::Object;
-use dynamo::preference::{MemberIndex, Members};
-use dynamo::quorum::ReadQuorum;
+use dynamo::preference::MemberIndex;
+use dynamo::read::{Conclusion, ReadMachine, Wanted};
 use dynamo::token::{Token, slot};
 use futures::TryFutureExt;
+use futures::task::AtomicWaker;
 use parking_lot::Mutex;
 use std::sync::Arc;
-use std::task::Waker;
-use summary::{Conclusion, Wanted};
 use tokio::time::Instant;
 
 /// A key to read, and its placement.
@@ -69,47 +66,10 @@ struct QuorumRead {
     started: Instant,
     /// Set if this node is a replica. The other replicas then send their copies only if those differ.
     local_copy: Option<HashedValue>,
-    state: Mutex<State>,
+    machine: Mutex<ReadMachine>,
+    client: AtomicWaker,
     /// Held until read repair has finished. It delays the removal of tombstones, so that read repair cannot resurrect a value.
     operation: OperationGuard,
-}
-
-struct State {
-    tally: ReadQuorum,
-    /// Members that have not been queried yet.
-    unqueried: Members,
-    /// The member that was queried first.
-    first_queried: Option<MemberIndex>,
-    /// Whether one query is being held back, because the first replica probably has a read lease.
-    expects_lease: bool,
-    /// Whether a replica has responded under a read lease. That response completes the read.
-    is_leased: bool,
-    /// The responses that have a summary instead of the object.
-    summaries: Vec<(MemberIndex, found::Summary)>,
-    /// Each member's copy.
-    responses: Vec<(MemberIndex, Bytes)>,
-    /// The nodes to which the responding replicas have granted a read lease on the key.
-    lease_holders: Vec<NodeId>,
-    /// The name of each failed member with the reason, for the error message.
-    failures: Vec<String>,
-    /// Replicas that cannot read their disks.
-    storage_failed: Vec<MemberIndex>,
-    /// Whether a replica is temporarily unable to respond, for example because it waits for an undecided transaction.
-    is_any_waiting: bool,
-    /// Whether a replica is up but overloaded. An immediate retry would add to its load.
-    is_any_overloaded: bool,
-    /// Whether fallbacks have responded in place of replicas.
-    has_fallbacks: bool,
-    /// Number of outstanding responses.
-    outstanding: usize,
-    /// Peers that have been queried.
-    queried: Vec<Arc<Peer>>,
-    /// Members whose stream closed during the read, once for each time.
-    disconnected: Vec<MemberIndex>,
-    /// If set, the read must restart with a ring of at least this epoch, usually because a preference list has changed.
-    newer_epoch: Option<u64>,
-    /// Wakes the client's task, if it is waiting.
-    waker: Option<Waker>,
 }
 
 impl Coordinator {
@@ -184,10 +144,9 @@ impl Coordinator {
                 QuorumRead::start(&self.quorum, installed.clone(), key_read.clone(), options, started);
             quorum_read.wait_for_quorum().await?;
             match quorum_read.conclude() {
-                Conclusion::Objects(responses) => {
-                    let object = quorum_read.merge(&responses).await?;
-                    let is_from_fallbacks = quorum_read.state.lock().has_fallbacks;
-                    return Ok(ReadOutcome::Object(Found { object, is_from_fallbacks }));
+                Conclusion::Objects(objects) => {
+                    let object = quorum_read.merge(&objects).await?;
+                    return Ok(ReadOutcome::Object(Found { object, is_from_fallbacks: objects.has_fallbacks }));
                 }
                 Conclusion::Reply(reply) => return Ok(ReadOutcome::Reply(reply)),
                 Conclusion::NeedsObjects => key_read.wanted = Wanted::Objects,

@@ -232,8 +232,16 @@ impl<'a> WriteAttempt<'a> {
         local_commit: Option<Submitted>,
         guard: OperationGuard,
     ) -> Arc<Replication> {
-        let (quorum, installed, key) = (&self.coordinator.quorum, self.installed.clone(), self.key.clone());
-        Replication::new(quorum, installed, (self.token, key), object, self.options, local_commit, guard)
+        let target = (self.token, self.key.clone());
+        Replication::new(
+            &self.coordinator.quorum,
+            self.installed,
+            target,
+            object,
+            self.options,
+            local_commit,
+            guard,
+        )
     }
 
     /// Waits until a write whose replication has started may be acknowledged.

@@ -46,7 +46,7 @@ impl Coordinator {
         for part in parts.iter().rev() {
             let (installed, guard, no_local_copy) = (quorum.installed()?, replica.grace_period_guard(), None);
             let (target, object) = ((installed.view.token(key), key.clone()), part.encode());
-            let replication = Replication::new(quorum, installed, target, object, options, no_local_copy, guard);
+            let replication = Replication::new(quorum, &installed, target, object, options, no_local_copy, guard);
             replication.start();
             replication.wait_for_quorum().await?;
         }

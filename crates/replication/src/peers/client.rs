@@ -40,8 +40,6 @@ const FIRST_CONNECT_WAIT_MAX: Duration = Duration::from_secs(2);
 /// How long requests wait for a new stream after the previous stream has closed. The peer is not necessarily down: if this node
 /// was paused, all its peers have closed their streams, and reconnecting is quick.
 const RECONNECT_WAIT_MAX: Duration = Duration::from_secs(1);
-/// How often an idempotent request is resent if its stream closes. Nodes that are short of CPU may close a stream every second.
-pub(crate) const RESENDS_MAX: usize = 4;
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
 /// Maximum total size of the large replies in flight from one peer. This bounds how long they delay the peer's other replies.

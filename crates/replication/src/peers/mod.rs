@@ -26,7 +26,6 @@ mod symptoms;
 mod write_budget;
 
 pub use caller::{Caller, Clock};
-pub(crate) use client::RESENDS_MAX;
 pub use client::{Peer, PeerError};
 pub use clocks::{ClockReading, ClockStatus};
 pub use exchange::{Handled, PeerService, RequestHandler};

@@ -6,7 +6,7 @@ use dynamo::object::{CodecError, Object};
 
 /// Decodes an object, which is empty if the key is absent.
 pub(crate) fn decode_object(object: Bytes) -> Result<Object, CodecError> {
-    if object.is_empty() { Ok(Object::default()) } else { Object::decode(object) }
+    Object::decode_or_absent(object)
 }
 
 /// The inverse of [`decode_object`].

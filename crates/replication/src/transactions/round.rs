@@ -2,10 +2,11 @@
 
 use super::Transactions;
 use super::placement::SlotPlacement;
-use crate::peers::{PeerError, PeerResult, RESENDS_MAX, failure_reply, invalid_request};
+use crate::peers::{PeerError, PeerResult, failure_reply, invalid_request};
 use crate::replica::ReplicaError;
 use annulus_proto::v1::{PaxosMessage, failure, reply, request::Operation};
 use bytes::Bytes;
+use dynamo::detector::RESENDS_MAX;
 use dynamo::preference::{MemberIndex, Members};
 use dynamo::transaction::{Answer, Item, Items, Message, Proposal, patch};
 use parking_lot::Mutex;

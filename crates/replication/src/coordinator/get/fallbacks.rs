@@ -10,7 +10,7 @@ use annulus_proto::uuid_bytes;
 use annulus_proto::v1::{ReadHint, reply, request::Operation};
 use bytes::Bytes;
 use dynamo::preference::MemberIndex;
-use dynamo::quorum::Progress;
+use dynamo::read::Event;
 use std::pin::pin;
 use tokio::time::timeout;
 
@@ -21,13 +21,9 @@ impl QuorumRead {
         let view = &self.installed.view;
         view.fallbacks(view.partition(self.key_read.token)).next().filter(|_| self.sloppy)?;
         let peers = &self.quorum.peers;
-        let unresponsive: Vec<_> = {
-            let state = self.state.lock();
-            // A replica that cannot read its disk counts as down, so it needs no probe.
-            let missing =
-                state.tally.missing().into_iter().filter(|member| !state.storage_failed.contains(member));
-            missing.map(|member| peers.by_index(member)).collect::<Option<_>>()?
-        };
+        let replicas = self.machine.lock().replicas_to_probe();
+        let unresponsive: Vec<_> =
+            replicas.into_iter().map(|member| peers.by_index(member)).collect::<Option<_>>()?;
         Some(peers.check_outages(&unresponsive).await)
     }
 
@@ -35,21 +31,17 @@ impl QuorumRead {
     pub(super) async fn query_fallbacks(&self) -> bool {
         let view = &self.installed.view;
         let mut fallbacks = view.fallbacks(view.partition(self.key_read.token));
-        let missing = self.state.lock().tally.missing();
+        let missing = self.machine.lock().missing_replicas();
         for replica in missing {
-            while self.state.lock().tally.progress() != Progress::Done {
+            while !self.machine.lock().has_quorum() {
                 let Some(fallback) = fallbacks.next().filter(|_| !self.has_timed_out()) else { return false };
                 if let Some(object) = self.read_hint(fallback, replica).await {
-                    let mut state = self.state.lock();
-                    // Count the hint as the missing replica's response.
-                    state.responses.push((replica, object));
-                    state.tally.add_response(replica);
-                    state.has_fallbacks = true;
+                    self.machine.lock().handle(Event::HintRead(replica, object));
                     break;
                 }
             }
         }
-        self.state.lock().tally.progress() == Progress::Done
+        self.machine.lock().has_quorum()
     }
 
     /// Returns the hints that `fallback` stores for the key. Up to version 0.9.0, it returns only the one for the `target` replica.

@@ -3,9 +3,8 @@
 //!
 //! If the hashes differ, or a write-back may be needed, the read is repeated with whole objects.
 
-use super::QuorumRead;
 use super::large::SMALL_BYTES_MAX;
-use super::repair::Responses;
+use super::{KeyRead, QuorumRead};
 use crate::coordinator::Coordinator;
 use crate::quorum::codec::decode_object;
 use crate::replica::{HashedValue, Replica, storage_key};
@@ -13,8 +12,8 @@ use annulus_proto::v1::{Read, found::Summary};
 use annulus_store::{Objects, Snapshot, is_page, placeholder_actor, referenced_collections};
 use bytes::Bytes;
 use dynamo::anti_entropy::item_hash;
-use dynamo::hlc::Hlc;
 use dynamo::object::Object;
+use dynamo::read::Conclusion;
 use dynamo::token::slot;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
@@ -22,26 +21,6 @@ use std::sync::atomic::Ordering::Relaxed;
 
 /// An object below this size is returned whole, which also saves the second read if copies differ.
 const SUMMARIZED_BYTES_MIN: usize = 256;
-
-/// What a read requests from the replicas.
-#[derive(Clone)]
-pub(super) enum Wanted {
-    /// The object from each, unless it equals this node's copy.
-    Objects,
-    /// The object from one, and hashes from the others.
-    OneObject,
-    /// The reply to this command from one, and hashes from the others.
-    Reply(Bytes),
-}
-
-/// What the responses of a quorum amount to.
-pub(super) enum Conclusion {
-    /// The objects of all responders are known.
-    Objects(Responses),
-    Reply(Bytes),
-    /// The read must be repeated with [`Wanted::Objects`].
-    NeedsObjects,
-}
 
 /// Gives a command one key, and the local copies of its pages up to a total of [`SMALL_BYTES_MAX`]. The command detects a stale page by
 /// the hash in its parent.
@@ -103,25 +82,9 @@ impl Coordinator {
 impl QuorumRead {
     /// Takes the responses received so far, which must form a quorum.
     pub(super) fn conclude(&self) -> Conclusion {
-        let (mut responses, summaries) = self.take_responses();
-        let Some(hash) = summaries.first().map(|(_, summary)| summary.hash) else {
-            return Conclusion::Objects(responses);
-        };
-        let (key, token) = (&self.key_read.key, self.key_read.token);
-        let objects = || responses.objects.iter().map(|(_, object)| object);
-        let has_hash = |object: &Bytes| item_hash(&storage_key(token, key), object) == hash;
-        let are_equal = summaries.iter().all(|(_, summary)| summary.hash == hash) && objects().all(has_hash);
-        if !are_equal {
-            return Conclusion::NeedsObjects;
-        }
-        // A responder reports the flushes that it knows before its response, and the executing replica may have missed one.
-        let is_current = |summary: &&Summary| Hlc(summary.flushed) >= self.quorum.replica.flushes.time_of(key);
-        let executed = summaries.iter().map(|(_, summary)| summary).find(|summary| !summary.reply.is_empty());
-        if let Some(summary) = executed.filter(is_current).filter(|_| !responses.may_need_write_back()) {
-            return Conclusion::Reply(summary.reply.clone());
-        }
-        let Some(object) = objects().next().cloned() else { return Conclusion::NeedsObjects };
-        responses.objects.extend(summaries.into_iter().map(|(member, _)| (member, object.clone())));
-        Conclusion::Objects(responses)
+        let KeyRead { key, token, .. } = &self.key_read;
+        let responses = self.machine.lock().take_responses();
+        let hash_of = |object: &Bytes| item_hash(&storage_key(*token, key), object);
+        responses.conclude(&self.installed.view, hash_of, || self.quorum.replica.flushes.time_of(key))
     }
 }

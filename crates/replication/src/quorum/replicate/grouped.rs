@@ -1,11 +1,13 @@
 //! Starts several replications with one request for each peer, whatever their preference lists. Each still counts its own quorum, and
 //! sends its own follow-up messages.
 
-use super::{Event, Replication};
-use crate::peers::{Peer, PeerError, PeerResult};
+use super::Replication;
+use super::actions::store_event;
+use crate::peers::{Peer, PeerError, PeerResult, Peers};
 use annulus_proto::v1::{StoreAll, reply, request::Operation, store_all::Item};
 use bytes::Bytes;
 use dynamo::preference::MemberIndex;
+use dynamo::replicate::{Action, LocalRing};
 use std::sync::Arc;
 use tokio::time::timeout_at;
 
@@ -20,38 +22,29 @@ struct Group {
     replications: Vec<Arc<Replication>>,
 }
 
+/// One group for each peer.
+struct Groups {
+    groups: Vec<Group>,
+    /// The most writes that a group can get.
+    writes: usize,
+}
+
 impl Replication {
     /// Like [`Self::start`] for each.
     pub(crate) fn start_all(replications: &[Arc<Self>]) {
-        let mut groups: Vec<Group> = Vec::new();
+        let mut groups = Groups { groups: Vec::new(), writes: replications.len() };
         for replication in replications {
-            let Self { quorum, token, key, object, .. } = &**replication;
-            let state = &mut *replication.state.lock();
-            let placement = state.installed.placement(*token);
-            let is_grouped =
-                |member: &&_| state.installed.me != Some(**member) && key.len() + object.len() <= WRITE_BYTES_MAX;
-            for &member in placement.preference.iter().filter(is_grouped) {
-                let index = groups.iter().position(|group| group.member == member).or_else(|| {
-                    let peer =
-                        quorum.peers.by_index(member).filter(|peer| peer.is_up() && peer.supports_groups())?;
-                    let (items, replications) =
-                        (Vec::with_capacity(replications.len()), Vec::with_capacity(replications.len()));
-                    groups.push(Group { member, peer, items, replications });
-                    Some(groups.len() - 1)
-                });
-                let Some(index) = index else { continue };
-                groups[index].items.push(Item {
-                    key: key.clone(),
-                    placement_epoch: placement.epoch,
-                    object: object.clone(),
-                });
-                groups[index].replications.push(replication.clone());
-                state.sent.push(member);
-                state.outstanding += 1;
+            let machine = &mut *replication.machine.lock();
+            machine.start(&**replication);
+            while let Some(action) = machine.next_action() {
+                let is_grouped =
+                    matches!(action, Action::Store(member) if groups.try_add(replication, machine.ring(), member));
+                if !is_grouped {
+                    replication.perform(action, machine);
+                }
             }
-            replication.send_to_replicas(state);
         }
-        groups.into_iter().for_each(Group::send);
+        groups.groups.into_iter().for_each(Group::send);
     }
 
     /// Waits until each quorum is complete or impossible, but only until the time at which a write turns to fallbacks.
@@ -63,6 +56,35 @@ impl Replication {
             }
         };
         let _ = timeout_at(first.started + first.quorum.limits.replica_timeout, outcomes).await;
+    }
+}
+
+impl Groups {
+    /// Adds a write to the group of a member. Returns `false` if it needs a request of its own.
+    fn try_add(&mut self, replication: &Arc<Replication>, ring: &LocalRing, member: MemberIndex) -> bool {
+        let Replication { quorum, token, key, object, .. } = &**replication;
+        let Some(placement) = ring.view.placement(ring.view.partition(*token)) else { return false };
+        if ring.me == Some(member)
+            || !placement.preference.contains(&member)
+            || key.len() + object.len() > WRITE_BYTES_MAX
+        {
+            return false;
+        }
+        let Some(group) = self.group_of(member, &quorum.peers) else { return false };
+        group.items.push(Item { key: key.clone(), placement_epoch: placement.epoch, object: object.clone() });
+        group.replications.push(replication.clone());
+        true
+    }
+
+    /// Returns `None` if the member is down, or does not support groups.
+    fn group_of(&mut self, member: MemberIndex, peers: &Peers) -> Option<&mut Group> {
+        if let Some(index) = self.groups.iter().position(|group| group.member == member) {
+            return self.groups.get_mut(index);
+        }
+        let peer = peers.by_index(member).filter(|peer| peer.is_up() && peer.supports_groups())?;
+        let items = Vec::with_capacity(self.writes);
+        self.groups.push(Group { member, peer, items, replications: Vec::with_capacity(self.writes) });
+        self.groups.last_mut()
     }
 }
 
@@ -78,7 +100,7 @@ impl Group {
             let mut replies = replies.into_iter();
             for replication in replications.iter() {
                 let response = replies.next().and_then(|reply| reply.result).map_or_else(|| common.clone(), Ok);
-                replication.on_event(Event::from_store_response(member, response));
+                replication.on_event(store_event(member, response));
             }
         };
         let (no_key, epoch) =
