@@ -11,9 +11,10 @@ use annulus_proto::v1::{
 use annulus_redis::Acl;
 use annulus_replication::net::Caller;
 use annulus_replication::peers::{Peer, Peers};
-use annulus_replication::replica::{READ_LEASE_TERM, Replica};
+use annulus_replication::replica::Replica;
 use annulus_replication::ring_state::{InstalledRing, RingState};
 use annulus_replication::sync::{Leftovers, PartitionCopier};
+use annulus_replication::timing::READ_LEASE_TERM;
 use annulus_replication::tls::Tls;
 use std::sync::Arc;
 use tonic::{Request, Response, Status};

@@ -20,10 +20,11 @@ use annulus_replication::net::{self, Connector, Incoming};
 use annulus_replication::peers::{
     Clients, FRAME_BYTES_MAX, MESSAGE_BYTES_MAX, PeerService, Peers, split_protocols,
 };
-use annulus_replication::replica::{self, Overlay, Overlays, READ_LEASE_TERM, Replica, maintenance};
+use annulus_replication::replica::{self, Overlay, Overlays, Replica, maintenance};
 use annulus_replication::ring_state::RingState;
 use annulus_replication::storage::{ActorIds, Committer, DiskMetrics, Engine, EngineError, Keyspace};
 use annulus_replication::sync::{AntiEntropy, Handover, HintedHandoff, PartitionCopier, Puller, Snapshots};
+use annulus_replication::timing::READ_LEASE_TERM;
 use annulus_replication::tls::Tls;
 use annulus_replication::transactions::recover_pending_transactions;
 use futures::future::BoxFuture;

@@ -5,7 +5,7 @@
 //! data in [`storage`], and takes its time from [`clock`].
 //!
 //! [`ring_state`] holds the current ring, which assigns partitions to nodes. [`sync`] moves data to the assigned nodes, and repairs
-//! replicas.
+//! replicas. [`timing`] has the times on which safety depends.
 
 pub mod clock;
 pub mod coordinator;
@@ -18,5 +18,6 @@ pub mod ring_state;
 pub mod storage;
 pub mod sync;
 pub mod ticker;
+pub mod timing;
 pub mod tls;
 pub mod transactions;

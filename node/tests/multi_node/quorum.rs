@@ -7,8 +7,8 @@
 use super::cluster::{Cluster, wait_until, wall_ms, with_value};
 use annulus_node::config::Limits;
 use annulus_proto::v1::{InstallRingRequest, SignedRing, StatusRequest};
-use annulus_replication::replica::READ_LEASE_TERM;
 use annulus_replication::storage::DiskSpace;
+use annulus_replication::timing::READ_LEASE_TERM;
 use bytes::Bytes;
 use dynamo::object::Object;
 use dynamo::ring::{PendingReplicas, Phase, Quorums, RingView, to_json};

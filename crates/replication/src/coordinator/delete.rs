@@ -12,21 +12,18 @@
 use super::put::WriteAttempt;
 use crate::quorum::attempt::AttemptError;
 use crate::quorum::codec::decode_object;
-use crate::quorum::timestamps::BACKDATING_MS;
-use crate::replica::{PROPOSAL_AGE_MAX_MS, ReplicaError};
+use crate::replica::ReplicaError;
+use crate::timing::{BACKDATING_MS, DELETION_LOCK_TIMEOUT, PROPOSAL_AGE_MAX_MS};
 use annulus_store::{Consistency, Written};
 use dynamo::hlc::Hlc;
 use dynamo::object::{Context, Object};
 use dynamo::timestamping::TimestampMode;
 use dynamo::token::slot;
 use dynamo::write::{OnClaim, StepResult};
-use std::time::Duration;
 use tokio::time::timeout;
 
 /// How often a deletion may find a value on other replicas, and then lose it to another deletion.
 const ATTEMPTS_MAX: usize = 8;
-/// How long a deletion waits for the slot's lock before it becomes a transaction. After a longer wait, its timestamp would be too old.
-const LOCK_TIMEOUT: Duration = Duration::from_millis(PROPOSAL_AGE_MAX_MS * 4 / 5);
 /// A deletion waits for the slowest replica for the replica timeout divided by this. It then continues, because availability matters
 /// more than its count.
 const TIMEOUT_DIVISOR: u32 = 2;
@@ -63,7 +60,7 @@ impl WriteAttempt<'_> {
                 Lookup::Claimed => break,
             };
             // The lock excludes other deletions, and a first transaction on the key, such as `GETDEL` or `SET NX`.
-            let lock = timeout(LOCK_TIMEOUT, coordinator.transactions.lock_slot(slot(key))).await;
+            let lock = timeout(DELETION_LOCK_TIMEOUT, coordinator.transactions.lock_slot(slot(key))).await;
             if lock.is_err() && self.are_all_replicas_up() {
                 return Ok(StepResult::Locked);
             }

@@ -12,8 +12,8 @@
 use super::Coordinator;
 use crate::peers::{Peer, PeerError, failure_reply};
 use crate::quorum::attempt::forward_timeout;
-use crate::replica::READ_LEASE_TERM;
 use crate::ring_state::InstalledRing;
+use crate::timing::{FLUSH_CUTOFF_MARGIN_MS, READ_LEASE_TERM};
 use annulus_proto::v1::{AnnounceFlush, Flush, Read, failure, reply, request::Operation};
 use annulus_store::RequestError;
 use annulus_store::database::Database;
@@ -29,9 +29,6 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
 
-/// Margin between the latest reported clock and the cutoff, in milliseconds. A transaction reads the clock once, and counts up
-/// from that reading to timestamp its writes. The margin keeps those timestamps below the cutoff too.
-const CUTOFF_MARGIN_MS: u64 = 1;
 /// The requests in this file concern no partition, so they carry an empty key and no version of a preference list.
 const NO_PLACEMENT_EPOCH: u64 = 0;
 
@@ -238,7 +235,10 @@ impl Cutoff {
         let median = clocks.get(clocks.len().saturating_sub(1) / 2).copied().unwrap_or_default();
         let plausible_count = clocks.partition_point(|&clock| clock <= median.plus_ms(Clock::DRIFT_MAX_MS));
         let timestamp = clocks[..plausible_count].last().copied().unwrap_or_default();
-        Self { timestamp: timestamp.plus_ms(CUTOFF_MARGIN_MS), covers_all_clocks: plausible_count == clocks.len() }
+        Self {
+            timestamp: timestamp.plus_ms(FLUSH_CUTOFF_MARGIN_MS),
+            covers_all_clocks: plausible_count == clocks.len(),
+        }
     }
 }
 

@@ -10,10 +10,11 @@ use crate::quorum::attempt::AttemptError;
 use crate::quorum::codec::decode_error;
 use crate::quorum::forward::unreachable_error;
 use crate::quorum::replicate::Replication;
-use crate::quorum::timestamps::{BACKDATING_MS, Timestamps, outcome_unknown};
+use crate::quorum::timestamps::{Timestamps, outcome_unknown};
 use crate::replica::{CoordinatedWrite, LocalWrite, OnTransactionalKey, OperationGuard, ReplicaError};
 use crate::ring_state::InstalledRing;
 use crate::storage::Submitted;
+use crate::timing::BACKDATING_MS;
 use annulus_proto::v1::{Coordinate, coordinate, request::Operation};
 use annulus_store::{Causality, Consistency, RequestError, Write, Written};
 use bytes::Bytes;
@@ -255,7 +256,7 @@ impl<'a> WriteAttempt<'a> {
         if written.timestamp <= replication.flush_time() {
             // Clients may have read a slow write before the flush, so it must not take effect again. But it cannot be acknowledged
             // either: if this node's clock is behind, the flush may have come first.
-            if replication.started.elapsed() >= coordinator.quorum.limits.replica_timeout / 2 {
+            if replication.started.elapsed() >= replica.lifetimes.repetition_after_flush {
                 return Err(outcome_unknown().into());
             }
             return Err(match timestamp_mode {

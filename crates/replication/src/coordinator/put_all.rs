@@ -14,6 +14,7 @@ use crate::quorum::QuorumClient;
 use crate::quorum::join::join_mostly_ready;
 use crate::quorum::replicate::Replication;
 use crate::quorum::timestamps::{SharedTimestamp, Timestamps};
+use crate::timing::SHARED_TIMESTAMP_AGE_MAX;
 use annulus_store::{Consistency, OPERATIONS_MAX, RequestError, Write, Written};
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
@@ -23,14 +24,11 @@ use dynamo::write::Step;
 use futures::future::{FutureExt, join};
 use futures::stream;
 use futures::stream::{FuturesUnordered, StreamExt};
-use std::time::Duration;
 use tokio::task::coop::unconstrained;
 use tokio::time::{Instant, timeout};
 
 /// Maximum number of writes that share a request, and wait for each other.
 const GROUP_WRITES_MAX: usize = 16;
-/// The age at which a shared timestamp is replaced between two slots.
-const RENEWAL_AGE: Duration = Duration::from_millis(500);
 
 /// The position of a write in its command, and its shared timestamp if it has one.
 type PlannedWrite = (usize, Option<SharedTimestamp>);
@@ -63,7 +61,8 @@ impl Coordinator {
             let is_same_slot = |other: usize| order.get(other).is_some_and(|other| other.0 == order[position].0);
             let continues_slot = position > 0 && is_same_slot(position - 1);
             let is_shared = may_share && (continues_slot || is_same_slot(position + 1));
-            let age_max = if continues_slot { replica.timestamper.write_lifetime() / 2 } else { RENEWAL_AGE };
+            let age_max =
+                if continues_slot { replica.timestamper.write_lifetime() / 2 } else { SHARED_TIMESTAMP_AGE_MAX };
             if is_shared && shared.is_none_or(|shared| shared.chosen_at.elapsed() > age_max) {
                 shared = Some(SharedTimestamp {
                     chosen_at: Instant::now(),

@@ -7,8 +7,9 @@
 
 use super::Peers;
 use super::client::Peer;
-use super::health::{SILENCE_MAX, SUSPECTED_AFTER};
+use super::health::SUSPECTED_AFTER;
 use super::probe::Outage;
+use crate::timing::{PROBE_TIME_MAX, PROBE_TIMEOUT};
 use futures::future::{join_all, select_ok};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -19,9 +20,6 @@ use tokio::time::{Instant, sleep, timeout};
 const WITNESSES_MAX: usize = 4;
 /// Interval between checks of a peer that is being probed.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// A probe waits for the peer for at most `SILENCE_MAX` (one second). If the wait lasts longer than `PROBE_MAX`, this node must
-/// have been paused, and the probe is inconclusive.
-const PROBE_MAX: Duration = Duration::from_millis(1500);
 
 impl Peers {
     /// Checks whether a peer is down. Unless the peer is known to be up, this probes it, which takes up to a second. A confirmed
@@ -63,8 +61,8 @@ impl Peers {
             return if peer.is_up() { Outage::Unconfirmed } else { Outage::Isolated };
         }
         let started = Instant::now();
-        let is_up = timeout(SILENCE_MAX, wait_until_up(peer, started)).await.unwrap_or(false);
-        if is_up || started.elapsed() > PROBE_MAX {
+        let is_up = timeout(PROBE_TIMEOUT, wait_until_up(peer, started)).await.unwrap_or(false);
+        if is_up || started.elapsed() > PROBE_TIME_MAX {
             return Outage::Unconfirmed;
         }
         match self.can_reach_any_peer().await {

@@ -4,7 +4,8 @@
 
 mod legacy;
 
-use crate::replica::{PROPOSAL_AGE_MAX_MS, Replica, SKEW_TOLERANCE_MS};
+use crate::replica::Replica;
+use crate::timing::{PROPOSAL_AGE_MAX_MS, SKEW_TOLERANCE_MS};
 use annulus_store::RequestError;
 use annulus_store::config::Limits;
 use dynamo::hlc::{Hlc, Span};
@@ -15,8 +16,6 @@ use parking_lot::Mutex;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How far the tombstone of a missing key is backdated, in milliseconds. A write that no replica has stored yet gets a later timestamp.
-pub(crate) const BACKDATING_MS: u64 = PROPOSAL_AGE_MAX_MS + SKEW_TOLERANCE_MS;
 /// Number of rejections after which a deletion's timestamp becomes final. For other writes, the number is one. A deletion gets more
 /// proposals, because with a final timestamp it may be superseded, and then cannot report whether the key existed.
 const DELETION_PROPOSALS_MAX: u8 = 32;

@@ -52,7 +52,7 @@ pub use error::{ReplicaError, durable};
 pub use flush::{FlushVersion, Flushes};
 pub use grace_period::{GracePeriod, OperationGuard};
 pub use hints::{HintPage, Hints, StoredHint};
-pub use leases::{HolderState, LeaseStatus, NodeId, READ_LEASE_TERM, ReadLeases, Unreplicated};
+pub use leases::{HolderState, LeaseStatus, NodeId, ReadLeases, Unreplicated};
 pub use local_write::LocalWrite;
 pub use observers::{ChangeTracker, ChangedKeys, LastReads, Observers, QueuePosition, WaitQueueTable};
 pub use pause::Pauses;
@@ -65,13 +65,12 @@ pub use summary::{
 };
 pub use table::{Digest, HashedValue, Overlay, Prefetch, Table};
 pub use time::NodeClock;
-pub(crate) use time::SKEW_TOLERANCE_MS;
-pub(crate) use timestamps::PROPOSAL_AGE_MAX_MS;
 pub use timestamps::Timestamper;
 
 use crate::clock::SystemClock;
 use crate::ring_state::RingState;
 use crate::storage::{ActorIds, Committer, Engine, EngineError, Mutation, Pacer, Reader};
+use crate::timing::Lifetimes;
 use annulus_store::config::Limits;
 use annulus_store::database::Database;
 use bytes::Bytes;
@@ -89,6 +88,8 @@ use time::millis;
 
 /// The replica store of a node.
 pub struct Replica {
+    /// How long writes, timestamps and receipts live.
+    pub(crate) lifetimes: Lifetimes,
     /// The node's time.
     pub clock: Arc<NodeClock>,
     /// What must learn of reads and changes.
@@ -178,7 +179,9 @@ impl Replica {
             checkpoint::restore(engine.as_ref(), committer.summary_log(), &flush_times)?;
         overlays.index.load(engine.as_ref())?;
         let summary = Summary { counters: Arc::new(counters), leaves: Arc::new(leaves), index: overlays.index };
-        let (clock, observers) = (Arc::new(NodeClock::new(wall, ring.clone())), Arc::new(Observers::new(limits)));
+        let lifetimes = Lifetimes::of(limits);
+        let clock = Arc::new(NodeClock::new(wall, ring.clone(), lifetimes.future_timestamp));
+        let observers = Arc::new(Observers::new(limits));
         let flushes = Arc::new(Flushes::new(
             &flush_times,
             clock.clone(),
@@ -188,7 +191,8 @@ impl Replica {
             committer.clone(),
         ));
         flushes.resume(cleared_until.as_deref(), now);
-        let timestamper = Arc::new(Timestamper::new(limits, ring.clone(), clock.clone(), flushes.clone()));
+        let timestamper =
+            Arc::new(Timestamper::new(limits, lifetimes.write, ring.clone(), clock.clone(), flushes.clone()));
         let foundation =
             Foundation { ring, clock, observers, summary, pauses: Arc::default(), flushes, timestamper };
         let data = Arc::new(ObjectStore::new(table(overlays.data), actor_ids, limits, &foundation));
@@ -197,6 +201,7 @@ impl Replica {
         committer.key_log().load(engine.as_ref())?;
         let Foundation { ring, clock, observers, summary, pauses, flushes, timestamper } = foundation;
         let replica = Self {
+            lifetimes,
             clock,
             observers,
             summary,

@@ -10,8 +10,9 @@
 use crate::invariant::Invariant;
 use crate::replica::error::ReplicaError;
 use crate::replica::flush::Flushes;
-use crate::replica::time::{NodeClock, SKEW_TOLERANCE_MS, millis};
+use crate::replica::time::{NodeClock, millis};
 use crate::ring_state::RingState;
+use crate::timing::{PROPOSAL_AGE_MAX_MS, SKEW_TOLERANCE_MS};
 use annulus_store::ObjectBounds;
 use annulus_store::config::Limits;
 use annulus_store::database::Database;
@@ -22,14 +23,8 @@ use dynamo::timestamping::{StoredTimestamps, TimestampMode, Verdict};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Maximum age of a proposed timestamp by this node's clock, in milliseconds. An older proposal is rejected: the sender's
-/// clock may be slow, and the timestamp may then be earlier than that of a write that this replica has missed.
-pub const PROPOSAL_AGE_MAX_MS: u64 = 250;
-
 /// The wall time to pass to a [stopped clock](NodeClock::stopped), which keeps it from advancing with real time.
 const STOPPED_WALL_MS: u64 = 0;
-/// Added to the request timeout to give a plain write's *lifetime*. A write whose timestamp is older than that is rejected.
-const WRITE_LIFETIME_MARGIN: Duration = Duration::from_secs(1);
 
 /// Decides the timestamps of writes.
 pub struct Timestamper {
@@ -44,12 +39,12 @@ pub struct Timestamper {
 impl Timestamper {
     pub(super) fn new(
         limits: &Limits,
+        write_lifetime: Duration,
         ring: Arc<RingState>,
         clock: Arc<NodeClock>,
         flushes: Arc<Flushes>,
     ) -> Self {
-        let write_lifetime_ms = millis(limits.request_timeout + WRITE_LIFETIME_MARGIN);
-        Self { write_lifetime_ms, bounds: ObjectBounds::of(limits), ring, clock, flushes }
+        Self { write_lifetime_ms: millis(write_lifetime), bounds: ObjectBounds::of(limits), ring, clock, flushes }
     }
 
     /// Returns whether a plain write keeps one timestamp across retries. If so, transactions are also backdated.

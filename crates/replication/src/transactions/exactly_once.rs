@@ -4,15 +4,15 @@
 //! transaction's *receipt* before it executes the transaction, and stores one with the writes. Below data level 6 there are no
 //! receipts, so nothing is resent. At every level, a leader refuses a request for which no client waits any more.
 
+use super::Transactions;
 use super::leaders::next_hop;
 use super::request::{QueuedTransaction, Reply};
-use super::{Transactions, extra_timeout};
 use crate::peers::Caller;
 use crate::quorum::attempt::AttemptError;
 use crate::ring_state::InstalledRing;
+use crate::timing::Lifetimes;
 use annulus_proto::v1 as proto;
 use annulus_store::RequestError;
-use annulus_store::config::Limits;
 use bytes::Bytes;
 use dynamo::token::SLOTS;
 use dynamo::transaction::{Receipts, Retention, TransactionId};
@@ -52,7 +52,7 @@ impl Transactions {
 
     /// Removes the expired receipts and replies of some slots. Each batch does so for its own slot, but a slot may stay idle.
     pub(super) fn expire_receipts(&self, slots: impl Iterator<Item = u16>) {
-        let (now_ms, retention) = (self.now_ms(), retention(&self.quorum.limits));
+        let (now_ms, retention) = (self.now_ms(), retention(&self.quorum.replica.lifetimes));
         slots.for_each(|slot| self.slots[usize::from(slot)].receipts.lock().expire(now_ms, retention));
     }
 }
@@ -99,15 +99,8 @@ pub(super) fn is_abandoned((request, reply): (&QueuedTransaction, &Reply)) -> bo
     id.is_none() && reply.is_ok() && caller.has_given_up()
 }
 
-/// Returns how long a replica retains the reply of an unacknowledged transaction.
-pub(super) fn reply_retention(limits: &Limits) -> Duration {
-    limits.request_timeout * 2
-}
-
-/// Returns how long a leader retains an unacknowledged receipt: longer than any request lives, even if clock rates differ.
-fn retention(limits: &Limits) -> Retention {
-    let lifetime_max = limits.request_timeout + extra_timeout(SLOTS.into());
-    Retention { reply_ms: milliseconds(reply_retention(limits)), receipt_ms: milliseconds(lifetime_max * 5 / 4) }
+fn retention(lifetimes: &Lifetimes) -> Retention {
+    Retention { reply_ms: milliseconds(lifetimes.reply), receipt_ms: milliseconds(lifetimes.receipt) }
 }
 
 fn milliseconds(duration: Duration) -> i64 {

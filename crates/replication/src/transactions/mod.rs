@@ -46,6 +46,7 @@ use crate::quorum::codec::decode_error;
 use crate::quorum::timestamps::Timestamps;
 use crate::replica::{QueuePosition, ReplicaError};
 use crate::ring_state::InstalledRing;
+use crate::timing::TIME_PER_SLOT;
 use annulus_store::{
     Consistency, ProgramRunner, READ_SET_BYTES_MAX, RequestError, WaitPosition, read_set_bytes, read_set_too_large,
 };
@@ -70,8 +71,6 @@ use tokio::time::{Instant, timeout_at};
 
 /// Maximum number of keys in a transaction.
 const KEYS_MAX: usize = 100_000;
-/// Time added to a transaction's request timeout for each other slot that it needs.
-const TIME_PER_SLOT: Duration = Duration::from_millis(2);
 /// A leader that another leader has preempted waits for a random time of up to `BACKOFF * 2^preemptions`.
 const BACKOFF: Duration = Duration::from_millis(8);
 /// Number of preemptions after which the maximum backoff stops doubling.

@@ -4,7 +4,6 @@
 //! A slot has one preference list, and a second one while it moves to other nodes.
 
 use super::error::BallotError;
-use super::exactly_once::reply_retention;
 use super::leader::Leader;
 use super::{Transactions, back_off};
 use crate::quorum::attempt::AttemptError;
@@ -121,7 +120,7 @@ pub fn recover_pending_transactions(transactions: Arc<Transactions>) -> BoxFutur
             transactions.recover_slots(overdue).await;
             previous = current;
             transactions.expire_receipts((round..SLOTS).step_by(EXPIRY_ROUNDS.into()));
-            acceptor.drop_stored_replies(reply_retention(&transactions.quorum.limits)).await;
+            acceptor.drop_stored_replies(transactions.quorum.replica.lifetimes.reply).await;
         }
     })
 }

@@ -16,8 +16,8 @@ use annulus_proto::v1::{
     Found, GrantLease, Hello, ReadLease, Request, RevokeLeases, StatusRequest, Stored, reply, request::Operation,
 };
 use annulus_redis::store::{Causality, CommandStore, Consistency, KeyValue, Write};
-use annulus_replication::replica::READ_LEASE_TERM;
 use annulus_replication::storage::{ActorIds, Committer, Engine};
+use annulus_replication::timing::READ_LEASE_TERM;
 use bytes::Bytes;
 use dynamo::object::Payload;
 use dynamo::token::slot;

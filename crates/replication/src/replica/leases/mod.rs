@@ -24,6 +24,7 @@ mod unreplicated;
 pub use unreplicated::Unreplicated;
 
 use crate::storage::RollbackMark;
+use crate::timing::{HOLDER_VALIDITY, READ_LEASE_TERM};
 use dynamo::ranking::Ranking;
 use dynamo::token::SLOTS;
 use parking_lot::Mutex;
@@ -32,10 +33,6 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How long a holder relies on a lease, measured from when it sent the request.
-const HOLDER_VALIDITY: Duration = Duration::from_millis(300);
-/// How long the grantor honors a lease, measured from when it granted it.
-pub const READ_LEASE_TERM: Duration = Duration::from_millis(360);
 /// How long a holder is denied leases after it has failed to respond in time, for example because of a slow disk.
 const DENIAL_PERIOD: Duration = Duration::from_secs(1);
 /// Interval between renewals, while the holder is serving reads under the lease.
@@ -403,11 +400,6 @@ mod tests {
         let id = grantor.grant(HOLDER, to_compare, || now);
         holder.handle_reply(GRANTOR, now, id, []);
         id
-    }
-
-    #[test]
-    fn lease_lasts_longer_for_the_grantor_despite_clock_drift() {
-        assert!(HOLDER_VALIDITY.mul_f64(1.05) < READ_LEASE_TERM.mul_f64(0.95));
     }
 
     #[test]

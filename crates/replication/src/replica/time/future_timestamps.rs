@@ -6,24 +6,25 @@
 //!
 //! A value that is newer than the write, but has no future timestamp, need not be reported. It was written concurrently, so either may win.
 
+use crate::timing::SKEW_TOLERANCE_MS;
 use dynamo::hlc::{Clock, Hlc};
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::SeqCst;
 
-/// Maximum skew between correctly synchronized clocks, in milliseconds.
-pub const SKEW_TOLERANCE_MS: u64 = 50;
-/// Maximum time from the assignment of a write's timestamp until the write reaches a replica, in milliseconds.
-const IN_FLIGHT_MS_MAX: u64 = 10_000;
-
 /// The latest timestamps that were ahead of the wall clock, in Unix milliseconds. Zero if there has been none.
-#[derive(Default)]
 pub(super) struct FutureTimestamps {
     near_ms: AtomicU64,
     /// Those beyond the drift limit. If they counted as near, every concurrent write would be reported until their time has come.
     distant_ms: AtomicU64,
+    /// How long after its time a timestamp still matters, because writes with earlier ones may be in flight.
+    lifetime_ms: u64,
 }
 
 impl FutureTimestamps {
+    pub(super) fn new(lifetime_ms: u64) -> Self {
+        Self { near_ms: AtomicU64::new(0), distant_ms: AtomicU64::new(0), lifetime_ms }
+    }
+
     /// Records a timestamp that leads the wall clock by at least `SKEW_TOLERANCE_MS`.
     pub(super) fn record(&self, timestamp: Hlc, wall_ms: u64) {
         let latest_ms = match timestamp.millis().saturating_sub(wall_ms) {
@@ -48,6 +49,6 @@ impl FutureTimestamps {
         let was_ahead = move |newest: Hlc| {
             newest.millis() <= near_ms + SKEW_TOLERANCE_MS || newest.millis() >= now_ms + SKEW_TOLERANCE_MS
         };
-        (near_ms.max(distant_ms) + IN_FLIGHT_MS_MAX >= now_ms).then_some(was_ahead)
+        (near_ms.max(distant_ms) + self.lifetime_ms >= now_ms).then_some(was_ahead)
     }
 }

@@ -2,8 +2,6 @@
 
 mod future_timestamps;
 
-pub(crate) use future_timestamps::SKEW_TOLERANCE_MS;
-
 use crate::clock::{SystemClock, WallClock};
 use crate::ring_state::RingState;
 use dynamo::hlc::{Clock, Hlc};
@@ -30,11 +28,11 @@ pub struct NodeClock {
 }
 
 impl NodeClock {
-    pub(super) fn new(system: SystemClock, ring: Arc<RingState>) -> Self {
+    pub(super) fn new(system: SystemClock, ring: Arc<RingState>, future_timestamp_lifetime: Duration) -> Self {
         Self {
             wall: WallClock::new(system),
             logical: Mutex::default(),
-            future_timestamps: FutureTimestamps::default(),
+            future_timestamps: FutureTimestamps::new(millis(future_timestamp_lifetime)),
             rewinds: AtomicU64::new(0),
             latest_before_rewind: AtomicU64::new(0),
             ring,

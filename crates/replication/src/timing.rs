@@ -1,0 +1,144 @@
+//! The times on which safety depends, and the inequalities between them. `docs/contributing/protocol.md` has the argument.
+//!
+//! Every other time in this crate affects only speed or availability. A wrong value here can lose a write or return a stale one, and
+//! most tests would still pass. The compiler checks the inequalities between constants, and [`Lifetimes::of`] checks those that depend
+//! on the configured timeouts.
+//!
+//! Nodes of different versions serve in one ring, so each inequality must also hold between a new value and the released ones.
+
+use annulus_store::config::Limits;
+use dynamo::token::SLOTS;
+use std::time::Duration;
+
+/// How far the rate of a node's monotonic clock may be from the true rate, in percent.
+const RATE_ERROR_PERCENT: u128 = 5;
+
+/// Whether `longer` on a fast clock still outlasts `shorter` on a slow one.
+const fn outlasts(longer: Duration, shorter: Duration) -> bool {
+    longer.as_micros() * (100 - RATE_ERROR_PERCENT) > shorter.as_micros() * (100 + RATE_ERROR_PERCENT)
+}
+
+// Read leases
+
+/// How long a holder relies on a lease, measured from when it sent the request.
+pub(crate) const HOLDER_VALIDITY: Duration = Duration::from_millis(300);
+/// How long the grantor honors a lease, measured from when it granted it.
+pub const READ_LEASE_TERM: Duration = Duration::from_millis(360);
+
+const _: () =
+    assert!(outlasts(READ_LEASE_TERM, HOLDER_VALIDITY), "a holder could serve reads that writes no longer reach");
+
+// Timestamps of plain writes
+
+/// Maximum skew between correctly synchronized clocks, in milliseconds.
+pub(crate) const SKEW_TOLERANCE_MS: u64 = 50;
+/// Maximum age of a proposed timestamp by this node's clock, in milliseconds. An older proposal is rejected: the sender's
+/// clock may be slow, and the timestamp may then be earlier than that of a write that this replica has missed.
+pub(crate) const PROPOSAL_AGE_MAX_MS: u64 = 250;
+/// How far the tombstone of a missing key is backdated, in milliseconds. A write that no replica has stored yet gets a later timestamp.
+pub(crate) const BACKDATING_MS: u64 = PROPOSAL_AGE_MAX_MS + SKEW_TOLERANCE_MS;
+/// How long a deletion waits for the slot's lock before it becomes a transaction.
+pub(crate) const DELETION_LOCK_TIMEOUT: Duration = Duration::from_millis(200);
+/// The age at which the timestamp that the writes of one command share is replaced between two slots.
+pub(crate) const SHARED_TIMESTAMP_AGE_MAX: Duration = Duration::from_millis(500);
+/// Added to the request timeout to give the [lifetime](Lifetimes::write) of a plain write.
+const WRITE_LIFETIME_MARGIN: Duration = Duration::from_secs(1);
+/// A future timestamp is [remembered](Lifetimes::future_timestamp) at least this long.
+const FUTURE_TIMESTAMP_LIFETIME_MIN: Duration = Duration::from_secs(10);
+
+const _: () = assert!(
+    DELETION_LOCK_TIMEOUT.as_millis() < PROPOSAL_AGE_MAX_MS as u128,
+    "a deletion that has waited for the lock would have too old a timestamp"
+);
+
+// Flushes
+
+/// Margin between the latest reported clock and the cutoff of a flush, in milliseconds. A transaction reads the clock once, and counts
+/// up from that reading to timestamp its writes. The margin keeps those timestamps below the cutoff too.
+pub(crate) const FLUSH_CUTOFF_MARGIN_MS: u64 = 1;
+
+// Outages
+
+/// How long a probe waits for a peer.
+pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// If a probe has lasted longer than this, its node must have been paused, and the probe confirms no outage.
+pub(crate) const PROBE_TIME_MAX: Duration = Duration::from_millis(1500);
+
+const _: () =
+    assert!(outlasts(PROBE_TIME_MAX, PROBE_TIMEOUT), "no probe could confirm the outage of a silent peer");
+
+// Transactions
+
+/// Time added to a transaction's request timeout for each other slot that it needs.
+pub(crate) const TIME_PER_SLOT: Duration = Duration::from_millis(2);
+
+/// The times that depend on the configured timeouts.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Lifetimes {
+    /// How long after its timestamp a plain write may be stored or acknowledged. Transactions are backdated by this much, and tombstones
+    /// are kept at least as long.
+    pub(crate) write: Duration,
+    /// How long a replica reports a timestamp that was ahead of its clock, counted from that timestamp.
+    pub(crate) future_timestamp: Duration,
+    /// How long after its start a plain write that a flush has hidden may be repeated. Clients may have read an older one before the
+    /// flush, so it must not take effect again.
+    pub(crate) repetition_after_flush: Duration,
+    /// How long a replica retains the reply of a transaction that its sender has not acknowledged.
+    pub(crate) reply: Duration,
+    /// How long a leader retains the receipt of such a transaction, which keeps a resent copy from executing again.
+    pub(crate) receipt: Duration,
+}
+
+impl Lifetimes {
+    /// Derives the lifetimes. The inequalities hold for any timeouts above zero.
+    pub(crate) fn of(limits: &Limits) -> Self {
+        let write = limits.request_timeout + WRITE_LIFETIME_MARGIN;
+        let longest_transaction = limits.request_timeout + TIME_PER_SLOT * u32::from(SLOTS);
+        let lifetimes = Self {
+            write,
+            future_timestamp: write.max(FUTURE_TIMESTAMP_LIFETIME_MIN),
+            repetition_after_flush: limits.replica_timeout / 2,
+            reply: limits.request_timeout * 2,
+            receipt: longest_transaction * 5 / 4,
+        };
+        assert!(
+            lifetimes.write
+                > limits.request_timeout + SHARED_TIMESTAMP_AGE_MAX + Duration::from_millis(SKEW_TOLERANCE_MS),
+            "a write within its timeout could outlive its timestamp"
+        );
+        assert!(
+            lifetimes.write > limits.request_timeout + Duration::from_millis(BACKDATING_MS + SKEW_TOLERANCE_MS),
+            "a backdated tombstone could be too old to be stored"
+        );
+        assert!(
+            lifetimes.future_timestamp >= lifetimes.write,
+            "a write could lose to a value that nobody reports"
+        );
+        assert!(
+            outlasts(lifetimes.reply, limits.request_timeout),
+            "a sender could resend after its reply is gone"
+        );
+        assert!(outlasts(lifetimes.receipt, longest_transaction), "a resent transaction could execute twice");
+        lifetimes
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn inequalities_hold_for_short_and_long_timeouts() {
+        for milliseconds in [1, 200, 5000, 600_000] {
+            let request_timeout = Duration::from_millis(milliseconds);
+            let lifetimes = Lifetimes::of(&Limits { request_timeout, ..Limits::default() });
+            assert!(lifetimes.write > request_timeout);
+        }
+    }
+
+    /// An archiver cannot ask the nodes, and no flag changes their request timeout.
+    #[test]
+    fn archiver_waits_at_least_as_long_as_a_write_lives() {
+        assert!(annulus_store::config::WRITE_LIFETIME >= Lifetimes::of(&Limits::default()).write);
+    }
+}
