@@ -29,6 +29,8 @@ struct World {
     /// The members that have failed for good.
     failed: BTreeSet<MemberIndex>,
     has_fallbacks: bool,
+    /// Whether a response that counts has an object or a reply, and not only a hash.
+    has_result: bool,
 }
 
 impl Surroundings for World {
@@ -86,6 +88,7 @@ impl History {
             grants: Vec::new(),
             failed: BTreeSet::new(),
             has_fallbacks: false,
+            has_result: false,
         };
         Self {
             wanted: choices[if is_outsider { dice.below(3) } else { 0 }].clone(),
@@ -193,6 +196,8 @@ impl History {
                     _ => Content::Object(object.clone()),
                 };
                 let is_leased = *ask != Ask::Hash && self.dice.one_in(3);
+                self.world.has_result |=
+                    !matches!(&content, Content::Summary(summary) if summary.reply.is_empty());
                 self.world.leaseholder = (is_leased && self.accepts_lease).then_some(*member);
                 End::Response(Response { content, is_leased, lease_holders: self.respond(*member) })
             }
@@ -209,7 +214,7 @@ impl History {
     }
 
     fn check_result(mut self, mut machine: ReadMachine) {
-        let World { responses, grants, leaseholder, has_fallbacks, .. } = &mut self.world;
+        let World { responses, grants, leaseholder, has_fallbacks, has_result, .. } = &mut self.world;
         assert!(leaseholder.is_some() || responses.len() >= self.r, "R1: only {responses:?} have responded");
         if let Some(leaseholder) = *leaseholder {
             responses.retain(|member, _| *member == leaseholder);
@@ -234,7 +239,9 @@ impl History {
                 assert!(!needs_write_back, "R3: {responses:?}, {grants:?}");
             }
             Conclusion::NeedsObjects => {
-                assert_ne!(self.wanted, Wanted::Objects, "the read would repeat itself forever")
+                assert_ne!(self.wanted, Wanted::Objects, "the read would repeat itself forever");
+                let has_reason = !is_everywhere || *has_fallbacks || !*has_result;
+                assert!(has_reason, "the read repeats itself without a reason: {responses:?}");
             }
         }
     }

@@ -12,6 +12,14 @@ use std::collections::{BTreeMap, BTreeSet};
 /// A write times out after this many steps.
 const TIMEOUT_STEPS: usize = 60;
 
+/// A read lease on the key.
+#[derive(Clone, Copy)]
+struct Lease {
+    holder: MemberIndex,
+    /// Whether the holder was a replica of the key when the lease was reported. No other holder can serve reads.
+    is_held_by_replica: bool,
+}
+
 /// What has really happened to a write.
 #[derive(Default)]
 struct World {
@@ -19,8 +27,8 @@ struct World {
     suspected: BTreeSet<MemberIndex>,
     copies: BTreeSet<MemberIndex>,
     hints: Vec<Hint>,
-    /// The holder of the read lease that each member had granted when it stored the write, until it is revoked.
-    leases: BTreeMap<MemberIndex, MemberIndex>,
+    /// The read lease that each member had granted when it stored the write, until it is revoked.
+    leases: BTreeMap<MemberIndex, Lease>,
     /// The members whose storage has refused the write.
     refused: BTreeSet<MemberIndex>,
     /// Whether any node has stored the write, even without saying so.
@@ -43,6 +51,9 @@ struct History {
     dice: Dice,
     world: World,
     machine: WriteMachine,
+    /// The newest ring that the machine has been given.
+    ring: LocalRing,
+    requirements: Requirements,
     in_flight: Vec<Action>,
     is_sloppy: bool,
     /// This node, if it has had the write from the start.
@@ -57,15 +68,19 @@ impl History {
         let me = dice.member();
         let coordinator = (placement(&view).preference.contains(&me) && !dice.one_in(4)).then_some(me);
         let local_copy = if coordinator.is_some() { LocalCopy::Submitted } else { LocalCopy::Absent };
-        let requirements = Requirements { copies: None, is_strict: dice.one_in(4) };
-        let token = token(&view);
-        let mut machine = WriteMachine::new(LocalRing { view, me: Some(me) }, token, requirements, local_copy);
+        // A write-back asks for a majority, whatever w is.
+        let copies = dice.one_in(4).then_some(quorums.n / 2 + 1);
+        let requirements = Requirements { copies, is_strict: dice.one_in(4) };
+        let ring = LocalRing { view, me: Some(me) };
+        let mut machine = WriteMachine::new(ring.clone(), token(&ring.view), requirements, local_copy);
         let world = World { suspected: (0..dice.below(3)).map(|_| dice.member()).collect(), ..World::default() };
         machine.start(&world);
         Self {
             dice,
             world,
             machine,
+            ring,
+            requirements,
             in_flight: coordinator.map(Action::Store).into_iter().collect(),
             is_sloppy: quorums.sloppy && !requirements.is_strict,
             coordinator,
@@ -121,11 +136,16 @@ impl History {
     fn acknowledge(&mut self, down: &BTreeSet<MemberIndex>) {
         self.is_acknowledged = true;
         let World { copies, hints, leases, .. } = &self.world;
-        let lacks_write = |holder: &MemberIndex| !copies.contains(holder) && self.coordinator != Some(*holder);
-        let view = &self.machine.ring().view;
+        let lacks_write =
+            |lease: &Lease| !copies.contains(&lease.holder) && self.coordinator != Some(lease.holder);
+        let serves_old_value = |member: MemberIndex| {
+            leases.values().any(|lease| lease.holder == member && lease.is_held_by_replica && lacks_write(lease))
+        };
+        let view = &self.ring.view;
         let placement = placement(view);
         for list in placement.pending.iter().map(|pending| &pending.list).chain([&placement.preference]) {
-            let (_, w) = view.ring().quorums.for_list(list.len());
+            let (_, default_w) = view.ring().quorums.for_list(list.len());
+            let w = self.requirements.copies.map_or(default_w, usize::from).min(list.len());
             let counts =
                 |member: &&MemberIndex| copies.contains(member) && !leases.get(member).is_some_and(lacks_write);
             let counted = list.iter().filter(counts).count();
@@ -136,13 +156,16 @@ impl History {
             let available = list.iter().filter(|member| copies.contains(member) || !down.contains(member)).count();
             assert!(w == 1 || available < w, "W3: hints count, although {available} of {list:?} may be up");
             let is_usable = |hint: &&Hint| {
-                list.contains(&hint.target) && !copies.contains(&hint.target) && !list.contains(&hint.fallback)
+                list.contains(&hint.target)
+                    && !copies.contains(&hint.target)
+                    && !list.contains(&hint.fallback)
+                    && !serves_old_value(hint.target)
             };
             let targets = BTreeSet::from_iter(hints.iter().filter(is_usable).map(|hint| hint.target));
             let fallbacks = BTreeSet::from_iter(hints.iter().filter(is_usable).map(|hint| hint.fallback));
             assert!(
                 counted + targets.len().min(fallbacks.len()) >= w,
-                "W1: {counted} copies and {hints:?} for {list:?}"
+                "W1 or W2: {counted} copies and {hints:?} for {list:?}"
             );
         }
     }
@@ -181,13 +204,10 @@ impl History {
                     Event::LeasesKept
                 }
             },
-            Action::WaitForRing(_) if self.dice.one_in(3) => Event::RingInstalled(self.machine.ring().clone()),
+            Action::WaitForRing(_) if self.dice.one_in(3) => Event::RingInstalled(self.ring.clone()),
             Action::WaitForRing(_) => {
-                let LocalRing { view, me } = self.machine.ring();
-                Event::RingInstalled(LocalRing {
-                    view: self.dice.ring(view.ring().quorums, view.epoch() + 1),
-                    me: *me,
-                })
+                self.ring.view = self.dice.ring(self.ring.view.ring().quorums, self.ring.view.epoch() + 1);
+                Event::RingInstalled(self.ring.clone())
             }
         }
     }
@@ -202,19 +222,22 @@ impl History {
             0..=5 => {
                 let holder = self.dice.one_in(3).then(|| self.dice.member()).filter(|holder| *holder != member);
                 if self.world.copies.insert(member) {
-                    self.world.leases.extend(holder.map(|holder| (member, holder)));
+                    let replicas = placement(&self.ring.view).replicas();
+                    let lease =
+                        holder.map(|holder| Lease { holder, is_held_by_replica: replicas.contains(&holder) });
+                    self.world.leases.extend(lease.map(|lease| (member, lease)));
                 }
                 let lease_holders =
-                    self.world.leases.get(&member).map(|holder| node_id(*holder)).into_iter().collect();
+                    self.world.leases.get(&member).map(|lease| node_id(lease.holder)).into_iter().collect();
                 Event::Stored { member, reply: StoreReply { lease_holders, ..StoreReply::default() } }
             }
             6 => Event::Failed { member, reason },
             7 => Event::StreamClosed { member, reason },
             8 => Event::NotSent { member, reason },
-            9 => Event::RingChanged { member, epoch: self.machine.ring().view.epoch() + 1 },
+            9 => Event::RingChanged { member, epoch: self.ring.view.epoch() + 1 },
             _ => {
                 self.world.refused.insert(member);
-                Event::Refused { member, refusal: Refusal { reason, is_disk_full: true } }
+                Event::Refused { member, refusal: Refusal { reason, is_disk_full: !self.dice.one_in(4) } }
             }
         }
     }
