@@ -123,7 +123,7 @@ pub struct WriteMachine {
     future_timestamp: Hlc,
     is_claimed: bool,
     /// The actions that the caller has yet to start, the oldest first.
-    actions: SmallVec<[Action; 3]>,
+    actions: SmallVec<[Action; 5]>,
     /// Number of actions that have not ended, including those in `actions`.
     unfinished_actions: usize,
 }

@@ -87,7 +87,12 @@ impl Responses {
             Content::Object(object) => self.objects.push((member, object)),
             Content::Summary(summary) => self.summaries.push((member, summary)),
         }
-        self.lease_holders.extend(lease_holders);
+        // Most reads have one response that names holders. Taking its vector saves an allocation.
+        if self.lease_holders.is_empty() {
+            self.lease_holders = lease_holders;
+        } else {
+            self.lease_holders.extend(lease_holders);
+        }
     }
 
     pub(super) fn add_from_fallback(&mut self, replica: MemberIndex, object: Bytes) {
