@@ -3,6 +3,7 @@
 //! The time is the monotonic clock plus an *offset*. A *step* is a change in the system clock's offset. `peers/clocks.rs` then holds
 //! a vote, and requests wait for its result: after a virtual machine was suspended, it is the monotonic clock that is wrong.
 
+use crate::timing::STEP_WAIT_MAX;
 use dynamo::clock_vote::TOLERANCE_US;
 use futures::future::{BoxFuture, OptionFuture};
 use std::sync::Arc;
@@ -14,8 +15,6 @@ use tokio::time::{Instant, timeout_at};
 /// A function that returns the system clock's time since the Unix epoch.
 pub type SystemClock = Arc<dyn Fn() -> Duration + Send + Sync>;
 
-/// How long requests wait for the vote after a step.
-pub(crate) const STEP_WAIT_MAX: Duration = Duration::from_secs(2);
 /// The value of `system_offset` while the clock simply is the system clock. That is the case before the first vote.
 const UNGUARDED: i64 = i64::MIN;
 

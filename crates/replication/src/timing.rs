@@ -1,12 +1,17 @@
 //! The times on which safety depends, and the inequalities between them. `docs/contributing/protocol.md` has the argument.
 //!
-//! Every other time in this crate affects only speed or availability. A wrong value here can lose a write or return a stale one, and
-//! most tests would still pass. The compiler checks the inequalities between constants, and [`Lifetimes::of`] checks those that depend
-//! on the configured timeouts.
+//! A wrong value here can lose a write or return a stale one, and most tests would still pass. The compiler checks the inequalities
+//! between constants, and [`Lifetimes::of`] checks those that involve the configured timeouts.
+//!
+//! Two more such times belong to the clocks in `dynamo`: [`TOLERANCE_US`] and [`Clock::DRIFT_MAX_MS`]. Below data level 5, the forward
+//! timeout also bounds the timestamps of each attempt: see `quorum/timestamps/legacy.rs`. All other times in this crate affect only speed
+//! or availability.
 //!
 //! Nodes of different versions serve in one ring, so each inequality must also hold between a new value and the released ones.
 
 use annulus_store::config::Limits;
+use dynamo::clock_vote::TOLERANCE_US;
+use dynamo::hlc::Clock;
 use dynamo::token::SLOTS;
 use std::time::Duration;
 
@@ -28,10 +33,22 @@ pub const READ_LEASE_TERM: Duration = Duration::from_millis(360);
 const _: () =
     assert!(outlasts(READ_LEASE_TERM, HOLDER_VALIDITY), "a holder could serve reads that writes no longer reach");
 
-// Timestamps of plain writes
+// Clocks
 
 /// Maximum skew between correctly synchronized clocks, in milliseconds.
 pub(crate) const SKEW_TOLERANCE_MS: u64 = 50;
+/// How long requests wait for the vote after a step of the system clock.
+pub(crate) const STEP_WAIT_MAX: Duration = Duration::from_secs(2);
+
+const _: () =
+    assert!(SKEW_TOLERANCE_MS * 1000 < TOLERANCE_US.unsigned_abs(), "the vote could reject a correct clock");
+const _: () = assert!(
+    TOLERANCE_US.unsigned_abs() < Clock::DRIFT_MAX_MS * 1000,
+    "a node could ignore the timestamps of a clock that the vote accepts"
+);
+
+// Timestamps of plain writes
+
 /// Maximum age of a proposed timestamp by this node's clock, in milliseconds. An older proposal is rejected: the sender's
 /// clock may be slow, and the timestamp may then be earlier than that of a write that this replica has missed.
 pub(crate) const PROPOSAL_AGE_MAX_MS: u64 = 250;
@@ -49,6 +66,10 @@ const FUTURE_TIMESTAMP_LIFETIME_MIN: Duration = Duration::from_secs(10);
 const _: () = assert!(
     DELETION_LOCK_TIMEOUT.as_millis() < PROPOSAL_AGE_MAX_MS as u128,
     "a deletion that has waited for the lock would have too old a timestamp"
+);
+const _: () = assert!(
+    WRITE_LIFETIME_MARGIN.as_millis() > (BACKDATING_MS + SKEW_TOLERANCE_MS) as u128,
+    "a backdated tombstone could be too old to be stored"
 );
 
 // Flushes
@@ -75,22 +96,24 @@ pub(crate) const TIME_PER_SLOT: Duration = Duration::from_millis(2);
 /// The times that depend on the configured timeouts.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Lifetimes {
-    /// How long after its timestamp a plain write may be stored or acknowledged. Transactions are backdated by this much, and tombstones
-    /// are kept at least as long.
+    /// How long after its timestamp a replica may coordinate a plain write, and a node may acknowledge it. Transactions are backdated by
+    /// this much, and tombstones are kept at least as long.
     pub(crate) write: Duration,
-    /// How long a replica reports a timestamp that was ahead of its clock, counted from that timestamp.
+    /// How long a replica reports a timestamp that was ahead of its clock, counted from that timestamp. It is at least `write`, so that
+    /// no write loses to a value that nobody reports.
     pub(crate) future_timestamp: Duration,
     /// How long after its start a plain write that a flush has hidden may be repeated. Clients may have read an older one before the
     /// flush, so it must not take effect again.
     pub(crate) repetition_after_flush: Duration,
-    /// How long a replica retains the reply of a transaction that its sender has not acknowledged.
+    /// How long a replica retains the reply of a transaction that its sender has not acknowledged. After that, a resent copy has an
+    /// unknown outcome.
     pub(crate) reply: Duration,
     /// How long a leader retains the receipt of such a transaction, which keeps a resent copy from executing again.
     pub(crate) receipt: Duration,
 }
 
 impl Lifetimes {
-    /// Derives the lifetimes. The inequalities hold for any timeouts above zero.
+    /// Derives the lifetimes. The inequality holds for any timeouts.
     pub(crate) fn of(limits: &Limits) -> Self {
         let write = limits.request_timeout + WRITE_LIFETIME_MARGIN;
         let longest_transaction = limits.request_timeout + TIME_PER_SLOT * u32::from(SLOTS);
@@ -101,23 +124,6 @@ impl Lifetimes {
             reply: limits.request_timeout * 2,
             receipt: longest_transaction * 5 / 4,
         };
-        assert!(
-            lifetimes.write
-                > limits.request_timeout + SHARED_TIMESTAMP_AGE_MAX + Duration::from_millis(SKEW_TOLERANCE_MS),
-            "a write within its timeout could outlive its timestamp"
-        );
-        assert!(
-            lifetimes.write > limits.request_timeout + Duration::from_millis(BACKDATING_MS + SKEW_TOLERANCE_MS),
-            "a backdated tombstone could be too old to be stored"
-        );
-        assert!(
-            lifetimes.future_timestamp >= lifetimes.write,
-            "a write could lose to a value that nobody reports"
-        );
-        assert!(
-            outlasts(lifetimes.reply, limits.request_timeout),
-            "a sender could resend after its reply is gone"
-        );
         assert!(outlasts(lifetimes.receipt, longest_transaction), "a resent transaction could execute twice");
         lifetimes
     }

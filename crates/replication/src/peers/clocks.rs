@@ -2,7 +2,8 @@
 //! has expired.
 
 use super::{Peer, PeerError, Peers, failure_reply};
-use crate::clock::{STEP_WAIT_MAX, differ};
+use crate::clock::differ;
+use crate::timing::STEP_WAIT_MAX;
 use annulus_proto::v1::{ReadClock, failure, reply, request::Operation};
 use bytes::Bytes;
 use dynamo::clock_vote::Vote;
