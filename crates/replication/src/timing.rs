@@ -60,6 +60,8 @@ pub(crate) const DELETION_LOCK_TIMEOUT: Duration = Duration::from_millis(200);
 pub(crate) const SHARED_TIMESTAMP_AGE_MAX: Duration = Duration::from_millis(500);
 /// Added to the request timeout to give the [lifetime](Lifetimes::write) of a plain write.
 const WRITE_LIFETIME_MARGIN: Duration = Duration::from_secs(1);
+/// Added to the request timeout to give the age up to which a plain write is [acknowledged](Lifetimes::acknowledgement).
+const ACKNOWLEDGEMENT_MARGIN: Duration = Duration::from_millis(600);
 /// A future timestamp is [remembered](Lifetimes::future_timestamp) at least this long.
 const FUTURE_TIMESTAMP_LIFETIME_MIN: Duration = Duration::from_secs(10);
 
@@ -68,8 +70,12 @@ const _: () = assert!(
     "a deletion that has waited for the lock would have too old a timestamp"
 );
 const _: () = assert!(
-    WRITE_LIFETIME_MARGIN.as_millis() > (BACKDATING_MS + SKEW_TOLERANCE_MS) as u128,
-    "a backdated tombstone could be too old to be stored"
+    WRITE_LIFETIME_MARGIN.as_millis() > ACKNOWLEDGEMENT_MARGIN.as_millis() + (BACKDATING_MS + SKEW_TOLERANCE_MS) as u128,
+    "a transaction that has missed an acknowledged write could get a later timestamp"
+);
+const _: () = assert!(
+    ACKNOWLEDGEMENT_MARGIN.as_millis() > SHARED_TIMESTAMP_AGE_MAX.as_millis(),
+    "a write with a shared timestamp could fail within its timeout"
 );
 
 // Flushes
@@ -96,9 +102,12 @@ pub(crate) const TIME_PER_SLOT: Duration = Duration::from_millis(2);
 /// The times that depend on the configured timeouts.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Lifetimes {
-    /// How long after its timestamp a replica may coordinate a plain write, and a node may acknowledge it. Transactions are backdated by
-    /// this much, and tombstones are kept at least as long.
+    /// How long after its timestamp a replica may coordinate a plain write. Transactions are backdated by this much, and tombstones are
+    /// kept at least as long.
     pub(crate) write: Duration,
+    /// How long after choosing the timestamp of a plain write a node may acknowledge it. This is shorter than `write`, because the
+    /// timestamp may be backdated, and the clock of a transaction's leader may be ahead.
+    pub(crate) acknowledgement: Duration,
     /// How long a replica reports a timestamp that was ahead of its clock, counted from that timestamp. It is at least `write`, so that
     /// no write loses to a value that nobody reports.
     pub(crate) future_timestamp: Duration,
@@ -119,6 +128,7 @@ impl Lifetimes {
         let longest_transaction = limits.request_timeout + TIME_PER_SLOT * u32::from(SLOTS);
         let lifetimes = Self {
             write,
+            acknowledgement: limits.request_timeout + ACKNOWLEDGEMENT_MARGIN,
             future_timestamp: write.max(FUTURE_TIMESTAMP_LIFETIME_MIN),
             repetition_after_flush: limits.replica_timeout / 2,
             reply: limits.request_timeout * 2,
@@ -138,7 +148,7 @@ mod tests {
         for milliseconds in [1, 200, 5000, 600_000] {
             let request_timeout = Duration::from_millis(milliseconds);
             let lifetimes = Lifetimes::of(&Limits { request_timeout, ..Limits::default() });
-            assert!(lifetimes.write > request_timeout);
+            assert!(lifetimes.write > lifetimes.acknowledgement && lifetimes.acknowledgement > request_timeout);
         }
     }
 

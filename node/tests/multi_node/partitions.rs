@@ -3,9 +3,9 @@
 
 use super::claims::replicas;
 use super::virtual_time::{VirtualRing, command, query};
+use dynamo::ring::Quorums;
 use redis::aio::MultiplexedConnection;
 use std::sync::atomic::Ordering::Relaxed;
-use dynamo::ring::Quorums;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
@@ -90,15 +90,16 @@ async fn late_write_overwrites_only_the_transactions_of_the_next_six_seconds() {
 /// A transaction that has run during the pause may have missed the write, and have a later timestamp.
 #[tokio::test(start_paused = true)]
 async fn write_that_has_its_quorum_only_after_its_lifetime_is_not_acknowledged() {
-    for (pause_seconds, is_acknowledged) in [(4, true), (7, false)] {
+    // The lifetime is six seconds. Its end is reserved for backdated tombstones and for skew.
+    for (pause_ms, is_acknowledged) in [(4000, true), (5960, false), (7000, false)] {
         let mut ring = VirtualRing::with_quorums(3, 16, Quorums { n: 3, r: 3, w: 1, sloppy: true });
         ring.start().await;
         let mut client = ring.client(0).await;
         let write = tokio::spawn(async move { command("SET key value").exec_async(&mut client).await });
         // All nodes pause while the local copy is being committed.
         sleep(Duration::from_millis(1)).await;
-        tokio::time::advance(Duration::from_secs(pause_seconds)).await;
-        assert_eq!(write.await.unwrap().is_ok(), is_acknowledged, "after {pause_seconds} s");
+        tokio::time::advance(Duration::from_millis(pause_ms)).await;
+        assert_eq!(write.await.unwrap().is_ok(), is_acknowledged, "after {pause_ms} ms");
     }
 }
 

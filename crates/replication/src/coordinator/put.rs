@@ -110,7 +110,7 @@ impl<'a> WriteAttempt<'a> {
         let written = quorum.retry_on_new_ring(attempt).await?;
         // Do not acknowledge a write whose timestamp is too old, for example after a long pause of this node. The write may have
         // lost to a transaction that did not see it but has a later timestamp.
-        if timestamps.age() >= replica.timestamper.write_lifetime() {
+        if timestamps.age() >= replica.lifetimes.acknowledgement {
             return Err(RequestError::TimedOut(quorum.limits.request_timeout));
         }
         if replica.clock.wall.was_wrong(corrections).await { Err(outcome_unknown()) } else { Ok(written) }

@@ -53,7 +53,7 @@ impl Timestamper {
         self.ring.data_level() >= DATA_LEVEL_SINGLE_TIMESTAMP
     }
 
-    /// Returns how long after its timestamp a plain write may still be acknowledged.
+    /// Returns how long after its timestamp a replica may still coordinate a plain write.
     #[must_use]
     pub fn write_lifetime(&self) -> Duration {
         Duration::from_millis(self.write_lifetime_ms)
