@@ -4,14 +4,13 @@
 //! The *stream* is a long-lived connection that carries requests, replies, heartbeats and ring updates in *frames*. Each end first
 //! sends a handshake (`Hello`). Bulk transfers use a separate gRPC connection.
 
-use super::Peers;
 use super::caller::PeerClock;
 use super::frames::{FrameError, FrameReader, FrameWriter, Received, handshake_frame, ring_frame};
 use super::health::{HEARTBEAT_INTERVAL, IdleMode, IdleTimeout, PeerHealth, SUSPECTED_AFTER};
-use super::pending::{
-    NOTICE_ID, OutstandingBytes, PeerResult, Pending, PendingRequests, has_prompt_reply, is_write, request_bytes,
-};
+use super::operations::{has_prompt_reply, is_supported, is_write, request_bytes};
+use super::pending::{NOTICE_ID, OutstandingBytes, PeerResult, Pending, PendingRequests};
 use super::probe::Probe;
+use super::{Peers, invalid_request};
 use crate::net::{self, BoxedIo};
 use crate::replica::NodeId;
 use annulus_proto::uuid_from;
@@ -292,6 +291,8 @@ impl Peer {
     /// Sends a request without waiting. `on_reply` is called with the reply, or with an error if the stream closes first. The
     /// callback must be fast.
     ///
+    /// If the peer's handshake lacks the flag that the operation needs, the request is not sent, and the reply is a failure.
+    ///
     /// # Errors
     /// Fails with a [`PeerError`] if the request was not sent. `on_reply` is then never called.
     pub fn send(
@@ -304,11 +305,11 @@ impl Peer {
         if !self.accepts_requests() {
             return Err(PeerError::Down);
         }
-        // A *prompt* reply is one that a healthy peer sends quickly, because it does not have to wait for other nodes.
-        let is_prompt = has_prompt_reply(&operation);
         // The ID is assigned below, by `push`.
         let request =
             Request { id: 0, key, placement_epoch, supports_lease_holders: true, operation: Some(operation) };
+        // A *prompt* reply is one that a healthy peer sends quickly, because it does not have to wait for other nodes.
+        let is_prompt = has_prompt_reply(&request);
         // Writes leave some of the capacity to reads and Pub/Sub, which a peer with a slow disk can still serve.
         let share = if is_write(&request) { |capacity| capacity - capacity / 16 } else { |capacity| capacity };
         let reservation =
@@ -344,6 +345,19 @@ impl Peer {
         self.health.record_response(is_prompt);
         self.probe.record_response();
         on_reply(reply.result.ok_or(PeerError::Protocol));
+    }
+
+    /// Removes the requests whose flags `hello` lacks, and fails them as an older node would. This check cannot be made when a
+    /// request is queued: it may wait for a new stream, and the peer may have restarted with another version.
+    fn reject_unsupported(&self, requests: &mut Vec<Request>, hello: &Hello) {
+        for request in requests.extract_if(.., |request| !is_supported(request, hello)) {
+            // A notice is not pending.
+            let Some(Pending { is_prompt, on_reply, _reservation }) = self.pending.take(request.id) else {
+                continue;
+            };
+            self.health.record_abandoned(is_prompt);
+            on_reply(Ok(invalid_request("its version does not support this request, which was not sent")));
+        }
     }
 
     /// Returns the gRPC connection for bulk transfers. It is opened on first use, and reconnects automatically.
@@ -438,7 +452,7 @@ struct Stream {
 async fn run_stream(peer: &Arc<Peer>, peers: &Arc<Peers>) -> Result<(), StreamError> {
     let Stream { mut incoming, outgoing, hello, standing, epochs } = open_or_fail_queued(peer, peers).await?;
     let idle_mode = IdleMode::for_peer(hello.supports_slow_heartbeats);
-    *peer.hello.lock() = hello;
+    *peer.hello.lock() = hello.clone();
     *peer.connect_error.lock() = None;
     peer.health.record_connect(idle_mode);
     peer.probe.record_response();
@@ -451,7 +465,7 @@ async fn run_stream(peer: &Arc<Peer>, peers: &Arc<Peers>) -> Result<(), StreamEr
     // Run both directions in one task. A queued request then also wakes `receive_frames`, whose timeout depends on
     // whether a reply is outstanding.
     tokio::select! {
-        ended = send_frames(peer, peers, outgoing, idle_mode, epochs, ring_wanted) => ended,
+        ended = send_frames(peer, peers, outgoing, &hello, idle_mode, epochs, ring_wanted) => ended,
         ended = receive_frames(peer, peers, &mut incoming, idle_mode, &ring_wanted_tx) => ended,
     }
 }
@@ -503,6 +517,7 @@ async fn send_frames<W: AsyncWrite + Unpin>(
     peer: &Peer,
     peers: &Peers,
     mut outgoing: FrameWriter<W>,
+    hello: &Hello,
     idle_mode: IdleMode,
     mut epochs: watch::Receiver<u64>,
     mut ring_wanted: mpsc::Receiver<()>,
@@ -517,6 +532,7 @@ async fn send_frames<W: AsyncWrite + Unpin>(
                 // Yield, so that other tasks on this thread can add requests. A larger batch costs less per request.
                 tokio::task::yield_now().await;
                 frame.requests = peer.pending.next_batch();
+                peer.reject_unsupported(&mut frame.requests, hello);
                 peer.clock.stamp(&mut frame, peers.clock, peer.health.outstanding_since());
             }
             // Every frame carries the epoch. Send a frame as soon as the epoch changes, so that an outdated peer requests the ring.

@@ -6,7 +6,8 @@
 use super::caller::{Caller, Inbound};
 use super::frames::{FrameReader, FrameWriter, Received, handshake_frame, ring_frame};
 use super::health::{HEARTBEAT_INTERVAL, IdleMode, IdleTimeout, SILENCE_MAX};
-use super::pending::{BATCH_BYTES_MAX, NOTICE_ID, is_write};
+use super::operations::is_write;
+use super::pending::{BATCH_BYTES_MAX, NOTICE_ID};
 use super::write_budget::WriteBudget;
 use super::{Peer, Peers, failure_reply};
 use crate::net::BoxedIo;

@@ -2,7 +2,7 @@
 //! *Bulk calls*, such as those that copy partitions, use gRPC on a separate connection.
 //!
 //! `client` is the side of a stream that sends requests, and `exchange` is the side that answers them. `outage` and `probe` confirm
-//! that a silent peer is really down. `caller` detects requests whose sender no longer waits.
+//! that a silent peer is really down. `caller` detects requests whose sender no longer waits. `operations` describes each kind of request.
 //!
 //! `monitor` and `clocks` compare this node with its peers to find out whether it is sick, and `standings` ranks replicas accordingly.
 //! `load` finds out whether it is saturated.
@@ -18,6 +18,7 @@ mod health;
 mod incoming;
 mod load;
 mod monitor;
+mod operations;
 mod outage;
 mod pending;
 mod probe;

@@ -1,9 +1,8 @@
 //! Queues the requests to a peer, and tracks those that are *pending*: still waiting for their replies. A *notice* gets no reply.
 
 use super::PeerError;
-use super::frames::FRAME_BYTES_MAX;
-use annulus_proto::v1::{Request, reply, request::Operation};
-use bytes::Bytes;
+use super::operations::request_bytes;
+use annulus_proto::v1::{Request, reply};
 use parking_lot::{Mutex, MutexGuard};
 use rustc_hash::FxBuildHasher;
 use std::collections::{HashMap, VecDeque};
@@ -17,8 +16,6 @@ use tokio::time::{Instant, timeout_at};
 const BATCH_REQUESTS_MAX: usize = 512;
 /// Size at which no more requests are added to a frame. The last request may take the frame beyond this size.
 pub(super) const BATCH_BYTES_MAX: usize = 1 << 20;
-/// The approximate memory of each write in a `StoreAll`, in addition to its data. The limit on requests does not bound their number.
-const GROUPED_WRITE_BYTES: usize = 512;
 /// A request is *oversized* if it exceeds the limit for all outstanding requests divided by this.
 const OVERSIZED_DIVISOR: usize = 4;
 /// The ID of every notice.
@@ -31,64 +28,9 @@ const BUSY_REQUESTS_MIN: usize = 2;
 /// A peer's reply, or the reason why there is none.
 pub type PeerResult = Result<reply::Result, PeerError>;
 
-/// Whether a healthy peer replies quickly to this operation. The operations listed below are the exceptions: for them, the peer
-/// itself has to wait for other nodes.
-pub(super) fn has_prompt_reply(operation: &Operation) -> bool {
-    !matches!(
-        operation,
-        Operation::Coordinate(_)
-            | Operation::Transact(_)
-            | Operation::RecoverPartition(_)
-            | Operation::RevokeLeases(_)
-            | Operation::Attempt(_)
-            | Operation::Outcome(_)
-    )
-}
-
-/// Whether a request contains data that its receiver must store. Only such requests count against its `WriteBudget` while they
-/// run. Any other request may be waiting for a later message on the same stream, so counting it could block the stream and
-/// cause a deadlock. Only the sender limits the number of those other requests.
-pub(super) fn is_write(request: &Request) -> bool {
-    matches!(
-        request.operation,
-        Some(Operation::Store(_) | Operation::StoreAll(_) | Operation::Hint(_) | Operation::Paxos(_))
-    )
-}
-
-/// Estimates the encoded size of a request, with its patches applied. The literals are rough allowances for fixed-size fields.
-pub(super) fn request_bytes(request: &Request) -> usize {
-    let bytes = |part: &Option<Bytes>| part.as_ref().map_or(0, Bytes::len);
-    let operation = match &request.operation {
-        Some(Operation::Store(object)) => object.len(),
-        Some(Operation::StoreAll(all)) => {
-            all.items.iter().map(|item| item.key.len() + item.object.len() + GROUPED_WRITE_BYTES).sum()
-        }
-        Some(Operation::Hint(hint)) => hint.object.len() + 16,
-        Some(Operation::Coordinate(write)) => bytes(&write.value) + bytes(&write.change) + 64,
-        Some(Operation::Publish(message) | Operation::HasSubscribers(message)) => {
-            message.channel.len() + message.payload.len()
-        }
-        Some(Operation::Expired(expired)) => expired.keys.iter().map(|expired| expired.key.len() + 16).sum(),
-        Some(Operation::Transact(transact)) => {
-            let keys: usize = transact.keys.iter().map(|key| key.len() + 16).sum();
-            keys + transact.program.len() + bytes(&transact.change) + transact.acknowledged.len() * 24
-        }
-        Some(Operation::Messages(messages)) => prost::Message::encoded_len(messages),
-        Some(Operation::Scripts(scripts)) => prost::Message::encoded_len(scripts),
-        Some(Operation::Attempt(attempt)) => prost::Message::encoded_len(attempt),
-        Some(Operation::Paxos(paxos)) => paxos.message.len() + (paxos.saved_bytes as usize).min(FRAME_BYTES_MAX),
-        Some(Operation::Read(read)) => {
-            read.command.len() + read.items.iter().map(|item| item.key.len() + 32).sum::<usize>()
-        }
-        Some(Operation::GrantLease(grant)) => grant.slots.len() * 12,
-        _ => 16,
-    };
-    32 + request.key.len() + operation
-}
-
 /// A request that waits for its reply.
 pub(super) struct Pending {
-    /// Whether a healthy peer replies quickly: see [`has_prompt_reply`].
+    /// Whether a healthy peer replies quickly, because it does not have to wait for other nodes.
     pub(super) is_prompt: bool,
     /// Called once: with the reply, or with an error if the connection to the peer closes first.
     pub(super) on_reply: Box<dyn FnOnce(PeerResult) + Send>,

@@ -6,7 +6,7 @@
 
 use super::Peers;
 use super::monitor::HUNG_AFTER;
-use super::pending::{is_write, request_bytes};
+use super::operations::{is_write, request_bytes};
 use annulus_proto::v1::Request;
 use dynamo::fitness::SAMPLE_INTERVAL;
 use std::sync::Arc;

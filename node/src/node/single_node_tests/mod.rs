@@ -9,6 +9,7 @@ mod in_flight;
 mod invariants;
 mod leaving;
 mod moved;
+mod older_peers;
 mod omitted;
 #[path = "../../../tests/multi_node/panics.rs"]
 mod panics;
