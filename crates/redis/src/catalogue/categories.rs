@@ -138,3 +138,36 @@ fn group_category(spec: &Spec) -> Option<&'static str> {
         (_, group) => CATEGORIES.into_iter().find(|category| *category == group),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::catalogue::table::COMMANDS;
+
+    /// The writes whose replies contain no stored data, unless an option or a queued command asks for it.
+    const SHORT_REPLIES: &str = "\
+        append bf.add bf.insert bf.loadchunk bf.madd bf.reserve bitfield bitop copy decr decrby del delex \
+        delifeq exec expire expireat function geoadd geosearchstore hdel hexpire hexpireat hincrby hincrbyfloat \
+        hmset hpersist hpexpire hpexpireat hset hsetex hsetnx incr incrby incrbyfloat increx json.arrappend \
+        json.arrinsert json.arrtrim json.clear json.del json.forget json.merge json.mset json.numincrby \
+        json.nummultby json.numpowby json.set json.strappend json.toggle linsert lpush lpushx lrem lset ltrim \
+        move mset msetex msetnx persist pexpire pexpireat pfadd pfmerge psetex publish rename renamenx restore \
+        restore-asking rpush rpushx sadd script sdiffstore set setbit setex setnx setrange sinterstore smove \
+        spublish srem sunionstore unlink watch xack xackdel xadd xcfgset xdel xdelex xgroup xnack xsetid xtrim \
+        zadd zdiffstore zincrby zinterstore zrangestore zrem zremrangebylex zremrangebyrank zremrangebyscore \
+        zunionstore";
+
+    /// No memory is reserved for the reply of a write by default, so many large replies could exhaust a node's memory.
+    #[test]
+    fn every_write_declares_the_size_of_its_reply() {
+        // A blocking command reserves memory for each of its reads.
+        for spec in COMMANDS.iter().filter(|spec| !spec.is_blocking()) {
+            let is_short = SHORT_REPLIES.split(' ').any(|name| name == spec.name);
+            assert!(
+                returns_data(spec, &[]) != is_short,
+                "can the reply of `{}` contain stored data? If so, add it to `returns_data`, and otherwise to SHORT_REPLIES",
+                spec.name
+            );
+        }
+    }
+}

@@ -183,12 +183,36 @@ pub(crate) fn is_plain_write(id: Id, arguments: &[Bytes]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::catalogue::table::{Access, COMMANDS};
+
+    /// The writes whose events come from their handlers, or from the commands that they execute.
+    const INDIRECT_EVENTS: &str = "eval evalsha exec fcall xadd xautoclaim xclaim xgroup xreadgroup";
+    /// The writes that have no keyspace event.
+    const NO_EVENTS: &str = "bf.add bf.insert bf.loadchunk bf.madd bf.reserve function publish script spublish watch xack xcfgset xnack";
 
     fn describe(line: &str, exists_after: &dyn Fn(&Bytes) -> Option<bool>) -> String {
         let arguments: Vec<Bytes> = line.split(' ').map(|word| Bytes::from(word.to_owned())).collect();
         let events = events(Database::default(), Spec::find(&arguments[0]).unwrap(), &arguments, exists_after);
         let text = |event: KeyEvent| format!("{} {}", event.name, String::from_utf8_lossy(&event.key));
         events.into_iter().map(text).collect::<Vec<_>>().join(", ")
+    }
+
+    /// A write whose name is not that of an event publishes nothing by default.
+    #[test]
+    fn every_write_declares_its_event() {
+        for spec in COMMANDS.iter().filter(|spec| spec.access == Access::Write) {
+            // Two optional arguments suffice for any command to name a key.
+            let count = if spec.arity < 0 { 2 - spec.arity } else { spec.arity };
+            let line = spec.name.to_owned() + &" 1".repeat(usize::try_from(count).unwrap() - 1);
+            let has_event = !describe(&line, &|_| Some(true)).is_empty();
+            let is_exempt = is_among(INDIRECT_EVENTS, spec.name) || is_among(NO_EVENTS, spec.name);
+            assert!(
+                has_event != is_exempt,
+                "which keyspace event does `{}` publish? Either name it in `event_name` and in `broker::events::CLASSES`, or list the \
+                 command in INDIRECT_EVENTS or NO_EVENTS",
+                spec.name
+            );
+        }
     }
 
     /// Commands that Redis 7 has are tested elsewhere, by comparing their events with those of a real Redis server.

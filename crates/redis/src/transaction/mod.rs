@@ -10,6 +10,8 @@
 pub(crate) mod command;
 mod legacy;
 pub(crate) mod messages;
+#[cfg(test)]
+mod newer_commands;
 pub(crate) mod program;
 pub(crate) mod snapshot_store;
 pub(crate) mod watch;
