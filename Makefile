@@ -126,10 +126,11 @@ test-all: ## Everything except compat-long, soak and advisories. Takes hours, an
 		$(addprefix @,$(E2E_QUARTERS)) demo-check $(WAITING)
 
 .PHONY: reference
-reference: ## Regenerate docs/reference from the binaries, and the record of the commands' properties
+reference: ## Regenerate docs/reference from the binaries, and the records of command properties and node arguments
 	$(BUILD) -q $(PROGRAMS)
 	WRITE_REFERENCE=1 $(TEST) -q --test processes reference::
 	WRITE_REFERENCE=1 $(TEST) -q --lib execute::properties::
+	WRITE_REFERENCE=1 $(TEST) -q --test operator node_arguments::
 
 .PHONY: crds
 crds: ## Generate the chart's CRDs, which crds/ links to, from the operator's types

@@ -165,6 +165,18 @@ fn command_line_is_compatible_with_earlier_releases() {
     released::check_compatibility(<Arguments as clap::CommandFactory>::command());
 }
 
+/// The operator's tests record these command lines, so that neither crate depends on the other.
+#[test]
+fn operator_passes_valid_arguments() {
+    let recorded = include_str!("../../operator/tests/operator/node_arguments.txt");
+    for line in recorded.lines().filter(|line| !line.starts_with('#')) {
+        if let Err(error) = Arguments::try_parse_from(line.split(' ')) {
+            let is_version = error.kind() == clap::error::ErrorKind::DisplayVersion;
+            assert!(is_version, "the operator runs `{line}`, which the node rejects: {error}");
+        }
+    }
+}
+
 #[cfg(test)]
 #[path = "../../tests/released/command_line.rs"]
 mod released;

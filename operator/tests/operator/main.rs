@@ -23,6 +23,7 @@ mod hosts;
 mod ineffective;
 mod losses;
 mod migration;
+mod node_arguments;
 mod objects;
 mod ownership;
 mod pairs;
