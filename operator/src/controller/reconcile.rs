@@ -61,29 +61,15 @@ pub(super) async fn reconcile(
 
 /// Runs one reconciliation.
 async fn reconcile_cluster(operator: &Operator, cluster: &KeyValueCluster) -> Result<Action, ReconcileError> {
-    // The metadata of the cluster's Kubernetes objects and the zones of its hosts rarely change, so these *stable objects* are cached
-    // between reconciliations.
-    let (started, cached_stable) = (Instant::now(), cached_stable_objects(operator, cluster));
-    let (nodes, credentials_error) = node_client(operator, cluster).await;
-    let mut snapshot = observe(&operator.client, &nodes, cluster, cached_stable.as_ref()).await?;
-    if matches!(snapshot.observed.stored_ring, StoredRing::Corrupt { .. }) {
-        // Another operator may have signed the ring with a key that the cached credentials lack. If they were cached before this
-        // reconciliation, drop them and retry.
-        let take_stale = |cache: &mut ClusterCache| cache.credentials.take_if(|(read_at, _)| *read_at < started);
-        if operator.with_cache(cluster, take_stale).is_some() {
-            return Ok(Action::requeue(Duration::ZERO));
-        }
-    }
-    record_observations(operator, cluster, &mut snapshot, cached_stable.is_some());
+    let Some(observation) = observe_cluster(operator, cluster).await? else {
+        return Ok(Action::requeue(Duration::ZERO));
+    };
+    let Observation { mut snapshot, nodes, credentials_error, used_cache } = observation;
 
     let mut desired = validate(cluster, operator.defaults.node_image.as_deref());
-    let (desired_objects, mut plan, pods_error) = build_and_plan(
-        operator,
-        cluster,
-        &mut snapshot,
-        &mut desired,
-        credentials_error.is_none().then_some(&nodes),
-    );
+    let usable_nodes = credentials_error.is_none().then_some(&nodes);
+    let (desired_objects, mut plan, pods_error) =
+        build_and_plan(operator, cluster, &mut snapshot, &mut desired, usable_nodes);
 
     let executor = ActionExecutor {
         client: &operator.client,
@@ -93,50 +79,126 @@ async fn reconcile_cluster(operator: &Operator, cluster: &KeyValueCluster) -> Re
         desired_objects: &desired_objects,
     };
     let desired_unless_paused = desired.as_ref().ok().filter(|desired| !desired.paused);
-    if desired_unless_paused.is_some() {
+    let Some(writes) = apply_plan(operator, &executor, desired_unless_paused, credentials_error, &mut plan).await
+    else {
+        return Ok(Action::requeue(Duration::ZERO));
+    };
+    // Decide this before the reasons below are added to the plan. They do not need a quick requeue.
+    let has_work = has_work_in_progress(cluster, &snapshot, &plan);
+    plan.waiting.extend(snapshot.problems.iter().cloned());
+    let rejection_error = record_rejections(operator, &executor, &writes);
+
+    let may_write = writes.planned.is_ok() && !cluster.spec.paused;
+    let JobsOutcome { report: jobs, refusals, invalid: jobs_spec_error, error: jobs_error } =
+        jobs::reconcile_jobs(operator, &executor, may_write, desired.is_ok()).await;
+    plan.waiting.extend(refusals.into_iter().chain(jobs.waiting(cluster)));
+
+    // Update the PVCs' owner references even if the planned action failed. They implement `spec.storage.onDelete`, and the user may
+    // delete the cluster at any time.
+    let owners_error = executor.update_claim_owners(desired_unless_paused).await.err();
+
+    let applied = writes.into_result(jobs_error.or(owners_error));
+    // `check_eviction` concerns the eviction of keys, not of pods.
+    let eviction_error = check_eviction(cluster, snapshot.observed.ring()).err();
+    let spec_error = desired.err().or(pods_error).or(rejection_error).or(jobs_spec_error).or(eviction_error);
+    report_status(operator, cluster, &snapshot, &plan, spec_error.as_ref(), &applied, &jobs).await?;
+    applied?;
+
+    // If an invalid spec prevents creating the StatefulSet (`workload`), only a spec change can help.
+    let needs_spec_change = spec_error.is_some() && snapshot.observed.workload.is_none();
+    let is_busy = has_work && !needs_spec_change;
+    let delay = requeue_delay(operator.requeue_interval, operator.resync_interval, is_busy, used_cache);
+    Ok(Action::requeue(delay.min(jobs::requeue_delay_max(operator, cluster, &jobs))))
+}
+
+/// The observed state of a cluster, and the client that has queried its nodes.
+struct Observation {
+    snapshot: Snapshot,
+    nodes: NodeClient,
+    /// Why the cluster's credentials could not be loaded or renewed.
+    credentials_error: Option<ApplyError>,
+    /// Whether the stable objects came from the cache.
+    used_cache: bool,
+}
+
+/// Observes a cluster. Returns `None` if the reconciliation must start again, because the cached credentials may be outdated.
+async fn observe_cluster(
+    operator: &Operator,
+    cluster: &KeyValueCluster,
+) -> Result<Option<Observation>, ObserveError> {
+    let started = Instant::now();
+    // The metadata of the cluster's Kubernetes objects and the zones of its hosts rarely change, so these *stable objects* are cached
+    // between reconciliations.
+    let cached_stable = cached_stable_objects(operator, cluster);
+    let (nodes, credentials_error) = node_client(operator, cluster).await;
+    let mut snapshot = observe(&operator.client, &nodes, cluster, cached_stable.as_ref()).await?;
+    if matches!(snapshot.observed.stored_ring, StoredRing::Corrupt { .. }) {
+        // Another operator may have signed the ring with a key that the cached credentials lack. If they were cached before this
+        // reconciliation, drop them and retry.
+        let take_stale = |cache: &mut ClusterCache| cache.credentials.take_if(|(read_at, _)| *read_at < started);
+        if operator.with_cache(cluster, take_stale).is_some() {
+            return Ok(None);
+        }
+    }
+    let used_cache = cached_stable.is_some();
+    record_observations(operator, cluster, &mut snapshot, used_cache);
+    Ok(Some(Observation { snapshot, nodes, credentials_error, used_cache }))
+}
+
+/// The results of applying a plan.
+struct Writes {
+    planned: Result<Applied, ApplyError>,
+    /// The result of the [`repair`] that follows a failed or rejected write.
+    repaired: Result<Applied, ApplyError>,
+}
+
+impl Writes {
+    /// Returns what the plan has applied, unless the repair, the plan or a later step has failed.
+    fn into_result(self, later_error: Option<ApplyError>) -> Result<Applied, ApplyError> {
+        self.repaired?;
+        let applied = self.planned?;
+        later_error.map_or(Ok(applied), Err)
+    }
+}
+
+/// Executes the plan, and a repair if one of its writes fails. `desired` is `None` if the spec is invalid or paused. Returns `None`
+/// if the action must be [planned again](Budget::JustClosed).
+async fn apply_plan(
+    operator: &Operator,
+    executor: &ActionExecutor<'_>,
+    desired: Option<&Desired>,
+    credentials_error: Option<ApplyError>,
+    plan: &mut Plan,
+) -> Option<Writes> {
+    if desired.is_some() {
         executor.reclaim_check_volumes(&operator.free_check_volumes_in).await;
     }
-    let applied = match credentials_error {
+    let planned = match credentials_error {
         Some(error) => Err(error),
-        None if desired_unless_paused.is_some() => match update_budget(operator, &executor, &plan).await {
-            Ok(Budget::JustClosed) => return Ok(Action::requeue(Duration::ZERO)),
-            Ok(Budget::Settled) => executor.apply(&plan).await,
+        None if desired.is_some() => match update_budget(operator, executor, plan).await {
+            Ok(Budget::JustClosed) => return None,
+            Ok(Budget::Settled) => executor.apply(plan).await,
             Err(error) => Err(error),
         },
         None => Ok(Applied::default()),
     };
-    if let (Ok(applied), Some(action)) = (&applied, &plan.action) {
-        record_action(operator, cluster, &snapshot, action, applied).await;
+    if let (Ok(applied), Some(action)) = (&planned, &plan.action) {
+        record_action(operator, executor.cluster, executor.snapshot, action, applied).await;
     }
-    let repaired = match &applied {
+    let repaired = match &planned {
         Ok(applied) if applied.rejections.is_empty() => Ok(Applied::default()),
-        _ => repair(operator, &executor, desired_unless_paused, &mut plan).await,
+        _ => repair(operator, executor, desired, plan).await,
     };
+    Some(Writes { planned, repaired })
+}
+
+/// Whether the cluster will soon need another step, even if no administrator makes a change.
+fn has_work_in_progress(cluster: &KeyValueCluster, snapshot: &Snapshot, plan: &Plan) -> bool {
     // `plan.waiting` lists why other work has to wait. A persistent reason lasts until an administrator makes a change.
-    let is_busy = plan.action.is_some() || plan.waiting.iter().any(|reason| !reason.is_persistent());
-    let is_busy = is_busy || crate::status::starting(cluster, &snapshot.observed).is_some();
-    plan.waiting.extend(snapshot.problems.iter().cloned());
-    let rejection_error = record_rejections(operator, &executor, [&applied, &repaired]);
-    let may_write = applied.is_ok() && !cluster.spec.paused;
-    // The backup and restore Jobs.
-    let JobsOutcome { report: jobs, refusals, invalid: jobs_spec_error, error: api_error } =
-        jobs::reconcile_jobs(operator, &executor, may_write, desired.is_ok()).await;
-    plan.waiting.extend(refusals.into_iter().chain(jobs.waiting(cluster)));
-    // Update the PVCs' owner references even if the planned action failed. They implement `spec.storage.onDelete`, and the user may
-    // delete the cluster at any time.
-    let api_error = api_error.or(executor.update_claim_owners(desired_unless_paused).await.err());
-    let applied = repaired.and(applied).and_then(|applied| api_error.map_or(Ok(applied), Err));
-    let spec_error = desired.err().or(pods_error).or(rejection_error).or(jobs_spec_error);
-    // `check_eviction` concerns the eviction of keys, not of pods.
-    let spec_error = spec_error.or(check_eviction(cluster, snapshot.observed.ring()).err());
-    report_status(operator, cluster, &snapshot, &plan, spec_error.as_ref(), &applied, &jobs).await?;
-    applied?;
-    // Do not requeue quickly if an invalid spec prevents creating the StatefulSet (`workload`), because only a spec change can help.
-    let is_busy = (is_busy || tenants::is_handing_over(cluster))
-        && (spec_error.is_none() || snapshot.observed.workload.is_some());
-    let delay =
-        requeue_delay(operator.requeue_interval, operator.resync_interval, is_busy, cached_stable.is_some());
-    Ok(Action::requeue(delay.min(jobs::requeue_delay_max(operator, cluster, &jobs))))
+    plan.action.is_some()
+        || plan.waiting.iter().any(|reason| !reason.is_persistent())
+        || crate::status::starting(cluster, &snapshot.observed).is_some()
+        || tenants::is_handing_over(cluster)
 }
 
 /// Returns the desired objects, the plan, and the validation error of the pod settings. Without `nodes`, the plan is empty.
@@ -233,12 +295,9 @@ async fn repair(
 
 /// Remembers the objects that the API server has rejected, and returns all current rejections as an error in the spec. A rejection
 /// that has failed its action is not remembered, because that action is retried.
-fn record_rejections(
-    operator: &Operator,
-    executor: &ActionExecutor<'_>,
-    results: [&Result<Applied, ApplyError>; 2],
-) -> Option<SpecError> {
+fn record_rejections(operator: &Operator, executor: &ActionExecutor<'_>, writes: &Writes) -> Option<SpecError> {
     let ActionExecutor { cluster, desired_objects, .. } = *executor;
+    let results = [&writes.planned, &writes.repaired];
     let skipped = results.into_iter().flatten().flat_map(|applied| applied.rejections.clone()).collect();
     let mut rejections = operator.with_cache(cluster, |cache| {
         cache.rejections.record(cluster, desired_objects, skipped, Instant::now());
