@@ -54,11 +54,9 @@ pub(super) async fn observe(
     let mut status = record_edit(cluster, requested.as_ref(), observed.migration.is_growing, Timestamp::now());
     observed.migration.spread = status.recorded_spread(Timestamp::now());
     status.outdated_claims.retain(|uid| observed.volumes.iter().any(|volume| volume.uid == *uid));
-    let is_moving = is_moving(cluster, &observed.migration);
-    let is_reused = |volume: &Volume| is_needed(cluster, volume) && status.outdated_claims.contains(&volume.uid);
-    let is_changing = status.changing_since.is_some() || is_moving || observed.volumes.iter().any(is_reused);
+    let phase = Phase::of(cluster, observed, &status);
     // An invalid size is reported by `validate`.
-    let Some(sizes) = Sizes::of(cluster).filter(|_| is_changing || status.check_job.is_some()) else {
+    let Some(sizes) = Sizes::of(cluster).filter(|_| phase != Phase::Idle) else {
         let check_volumes = match status.check_volumes.is_empty() {
             true => Vec::new(),
             false => check_volumes::observe(client, cluster, &mut status).await?.unwrap_or_default(),
@@ -67,28 +65,84 @@ pub(super) async fn observe(
     };
     let class = storage_classes(client).await?.map(|classes| TargetClass::of(cluster, classes));
     observed.migration.bytes = sizes.new;
-    observed.migration.is_template_outdated = is_changing
-        && requested.is_some_and(|requested| {
-            requested.storage_class_name != cluster.spec.storage.storage_class_name || !sizes.allow_new(&requested)
-        });
+    observed.migration.is_template_outdated = match phase {
+        Phase::Moving | Phase::Changing => {
+            requested.is_some_and(|template| is_outdated(cluster, &template, &sizes))
+        }
+        Phase::EndingCheck | Phase::Idle => false,
+    };
     let up_to_date_set = stateful_set.filter(|_| !observed.migration.is_template_outdated);
     if let Ok(class) = &class {
         find_outdated(cluster, observed, stateful_set, claims, (&class.name, &sizes), &mut status);
     }
-    let migration = &observed.migration;
-    let is_unfinished = class.is_err() || migration.is_template_outdated || !migration.outdated.is_empty();
-    status.changing_since = status.changing_since.filter(|_| is_unfinished);
-    status.changing_from = status.changing_from.filter(|_| is_unfinished);
-    let needs_check = (is_unfinished || is_moving) && !cluster.spec.hibernate;
+    let change = Change::of(class.as_ref().ok(), &observed.migration);
+    if change == Change::Finished {
+        status.changing_since = None;
+        status.changing_from = None;
+    }
     let class = class.and_then(|class| {
         up_to_date_set.and_then(|set| webhook_problem(cluster, set, &class.name, &sizes)).map_or(Ok(class), Err)
     });
-    let successor = match needs_check {
-        true => check::successor(client, cluster, observed, class.as_ref(), stable).await?,
-        false => None,
+    let successor = match (change, phase) {
+        _ if cluster.spec.hibernate => None,
+        (Change::Unfinished, _) | (_, Phase::Moving) => {
+            check::successor(client, cluster, observed, class.as_ref(), stable).await?
+        }
+        (Change::Finished, _) => None,
     };
     let check_volumes = check::observe(client, cluster, observed, successor.as_ref(), &mut status).await?;
     Ok(ObservedStorage { status, successor, check_volumes })
+}
+
+/// What is happening to a cluster's volumes. If several phases apply, the first one counts.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    /// Local volumes are being moved to other hosts.
+    Moving,
+    /// An edit has started a change of the class or size, or a volume that an earlier change has skipped is needed again.
+    Changing,
+    /// Only the Job of an earlier check remains.
+    EndingCheck,
+    Idle,
+}
+
+impl Phase {
+    fn of(cluster: &KeyValueCluster, observed: &Observed, status: &StorageStatus) -> Self {
+        let is_reused =
+            |volume: &Volume| is_needed(cluster, volume) && status.outdated_claims.contains(&volume.uid);
+        if is_moving(cluster, &observed.migration) {
+            Self::Moving
+        } else if status.changing_since.is_some() || observed.volumes.iter().any(is_reused) {
+            Self::Changing
+        } else if status.check_job.is_some() {
+            Self::EndingCheck
+        } else {
+            Self::Idle
+        }
+    }
+}
+
+/// The progress of a change of the class or size.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Change {
+    /// The claim template or a needed volume is outdated, or the target class is unknown.
+    Unfinished,
+    Finished,
+}
+
+impl Change {
+    fn of(class: Option<&TargetClass>, migration: &Migration) -> Self {
+        if class.is_none() || migration.is_template_outdated || !migration.outdated.is_empty() {
+            Self::Unfinished
+        } else {
+            Self::Finished
+        }
+    }
+}
+
+/// Whether a claim template would create volumes of the wrong class or size.
+fn is_outdated(cluster: &KeyValueCluster, template: &VolumeSettings, sizes: &Sizes) -> bool {
+    template.storage_class_name != cluster.spec.storage.storage_class_name || !sizes.allow_new(template)
 }
 
 /// Lists the storage classes. The inner error says that the operator may not.
@@ -142,6 +196,17 @@ async fn is_growing(
     }))
 }
 
+/// Whether a claim must be replaced if it differs from the spec.
+#[derive(PartialEq, Eq)]
+enum ClaimState {
+    /// The status records that a change has skipped the claim, because it was not needed.
+    Skipped,
+    /// The current change applies to the claim.
+    Affected,
+    /// The claim stays, even if it differs from the spec.
+    Exempt,
+}
+
 /// Adds the outdated volumes to `observed`, or to `status` if they are not needed now.
 fn find_outdated(
     cluster: &KeyValueCluster,
@@ -164,10 +229,18 @@ fn find_outdated(
         // A claim that was created from the new template is never replaced again, even if a webhook has changed it.
         let is_new = !migration.is_template_outdated && created_at > template_since;
         let is_original = reverted.is_some_and(|origin| created_at < Some(origin.until.0));
-        let is_recorded = recorded.contains(&volume.uid);
-        let is_affected = is_recorded || (status.changing_since.is_some() && !is_new && !is_original);
-        let Some(difference) = difference(claim, volume, class, sizes).filter(|_| is_affected) else { continue };
-        if is_recorded || !is_needed(cluster, volume) {
+        let state = if recorded.contains(&volume.uid) {
+            ClaimState::Skipped
+        } else if status.changing_since.is_none() || is_new || is_original {
+            ClaimState::Exempt
+        } else {
+            ClaimState::Affected
+        };
+        if state == ClaimState::Exempt {
+            continue;
+        }
+        let Some(difference) = difference(claim, volume, class, sizes) else { continue };
+        if state == ClaimState::Skipped || !is_needed(cluster, volume) {
             status.outdated_claims.push(volume.uid.clone());
         }
         migration.outdated.extend(is_needed(cluster, volume).then_some((volume.ordinal, difference)));
