@@ -17,6 +17,7 @@ use crate::clients::memory::MemoryReservation;
 use crate::keyspace::Store;
 use crate::protocol::error::CommandError;
 use crate::protocol::reply::Reply;
+use crate::types::collection::Direction;
 use crate::types::json::reserve_for_parsing;
 use crate::types::list::End;
 use bytes::Bytes;

@@ -10,6 +10,7 @@ use crate::keyspace::Store;
 use crate::protocol::error::CommandError;
 use crate::protocol::parse::integer;
 use crate::protocol::reply::Reply;
+use crate::types::collection::Direction;
 use crate::types::list::{End, entry, open, pop_elements, push_element};
 use bytes::Bytes;
 use std::ops::Range;
@@ -93,7 +94,7 @@ pub(crate) async fn lrange(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
     let stop = integer(&arguments[3]).ok_or(CommandError::NotInteger)?;
     let mut list = open(store, &arguments[1]).await?;
     let (mut indexes, mut reply) = (resolve_range(start, stop, list.len()), LongReply::new(store));
-    while let Some(part) = reply.next_part(&mut indexes, /* backwards */ false) {
+    while let Some(part) = reply.next_part(&mut indexes, Direction::Forward) {
         reply.push_read(list.entries(LIST_TREE, part).await.map(values_reply))?;
     }
     reply.finish(values_reply(list.entries(LIST_TREE, indexes).await?))
@@ -138,8 +139,8 @@ pub(crate) async fn lrem(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply
         positions.extend((entry.value == arguments[3]).then_some(position));
         Ok(positions.len() < matches_max)
     };
-    let backwards = count < 0;
-    list.search(LIST_TREE, ALL_INDEXES, backwards, visit).await?;
+    let direction = if count < 0 { Direction::Backward } else { Direction::Forward };
+    list.search(LIST_TREE, ALL_INDEXES, direction, visit).await?;
     if positions.is_empty() {
         return Ok(Reply::Integer(0));
     }
@@ -184,8 +185,7 @@ pub(crate) async fn linsert(store: &Store<'_>, arguments: &[Bytes]) -> Result<Re
         pivot = (entry.value == arguments[3]).then_some(position);
         Ok(pivot.is_none())
     };
-    let backwards = false;
-    list.search(LIST_TREE, ALL_INDEXES, backwards, visit).await?;
+    list.search(LIST_TREE, ALL_INDEXES, Direction::Forward, visit).await?;
     let Some(pivot) = pivot else { return Ok(Reply::Integer(-1)) };
     let entry = entry(&arguments[4]);
     list.with_tree(LIST_TREE, |tree| tree.insert(pivot + offset, &entry)).await?;
@@ -234,8 +234,8 @@ pub(crate) async fn lpos(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply
         }
         Ok(found.len() < matches_max)
     };
-    let backwards = rank < 0;
-    list.search(LIST_TREE, range, backwards, visit).await?;
+    let direction = if rank < 0 { Direction::Backward } else { Direction::Forward };
+    list.search(LIST_TREE, range, direction, visit).await?;
     Ok(match count {
         Some(_) => Reply::Array(found),
         None => found.into_iter().next().unwrap_or(Reply::Null),

@@ -4,6 +4,7 @@ use crate::keyspace::{Recipient, Store};
 use crate::protocol::error::CommandError;
 use crate::protocol::reply::{Protocol, Reply};
 use crate::store::CommandStore;
+use crate::types::collection::Direction;
 use bytes::Bytes;
 use std::ops::Range;
 
@@ -43,13 +44,15 @@ impl<'a> LongReply<'a> {
         }
     }
 
-    /// Removes and returns the indexes of the next part, unless that is the last. With `backwards`, they are the highest.
-    pub(super) fn next_part(&self, indexes: &mut Range<u64>, backwards: bool) -> Option<Range<u64>> {
+    /// Removes and returns the indexes of the next part, unless that is the last. Going backward, they are the highest.
+    pub(super) fn next_part(&self, indexes: &mut Range<u64>, direction: Direction) -> Option<Range<u64>> {
         (self.may_divide && indexes.end.saturating_sub(indexes.start) > PART_ELEMENTS).then(|| {
             let part;
-            (part, *indexes) = match backwards {
-                true => (indexes.end - PART_ELEMENTS..indexes.end, indexes.start..indexes.end - PART_ELEMENTS),
-                false => {
+            (part, *indexes) = match direction {
+                Direction::Backward => {
+                    (indexes.end - PART_ELEMENTS..indexes.end, indexes.start..indexes.end - PART_ELEMENTS)
+                }
+                Direction::Forward => {
                     (indexes.start..indexes.start + PART_ELEMENTS, indexes.start + PART_ELEMENTS..indexes.end)
                 }
             };

@@ -6,7 +6,7 @@ use crate::keyspace::Store;
 use crate::protocol::error::CommandError;
 use crate::protocol::parse::integer;
 use crate::protocol::reply::Reply;
-use crate::types::collection::Collection;
+use crate::types::collection::{Collection, Direction};
 use crate::types::encoding::sorted_set;
 use bytes::Bytes;
 use dynamo::object::Kind;
@@ -104,8 +104,7 @@ async fn collection_encoding(mut collection: Collection<'_>, kind: Kind) -> Resu
             longest_bytes <= LISTPACK_ELEMENT_BYTES_MAX
         })
     };
-    let backwards = false;
-    collection.search(ELEMENTS_TREE, 0..length, backwards, visit).await?;
+    collection.search(ELEMENTS_TREE, 0..length, Direction::Forward, visit).await?;
     let is_small = match kind {
         Kind::List => list_bytes <= LISTPACK_LIST_BYTES_MAX,
         Kind::Hash => length <= LISTPACK_FIELDS_MAX && longest_bytes <= LISTPACK_ELEMENT_BYTES_MAX,

@@ -6,7 +6,7 @@ use crate::collections::{Entry, name_of};
 use crate::keyspace::Store;
 use crate::protocol::error::CommandError;
 use crate::protocol::reply::Reply;
-use crate::types::collection::Collection;
+use crate::types::collection::{Collection, Direction};
 use crate::types::set::{MEMBER_TREE, search_members};
 use bytes::Bytes;
 use dynamo::object::Kind;
@@ -79,7 +79,7 @@ impl Combined {
             let overhead_bytes = self.members.len() * size_of::<Bytes>();
             CommandError::check_elements(self.added_bytes, overhead_bytes, self.bytes_max).map(|()| true)
         };
-        set.walk(MEMBER_TREE, 0..u64::MAX, /* backwards */ false, add).await
+        set.walk(MEMBER_TREE, 0..u64::MAX, Direction::Forward, add).await
     }
 
     /// Subtracts a set by reading all its members.
@@ -88,7 +88,7 @@ impl Combined {
             self.members.remove(&name_of(&entry.key));
             Ok(true)
         };
-        set.search(MEMBER_TREE, 0..u64::MAX, /* backwards */ false, remove).await
+        set.search(MEMBER_TREE, 0..u64::MAX, Direction::Forward, remove).await
     }
 
     /// Intersects with a set, or subtracts it, by looking up the members of the result.

@@ -10,7 +10,7 @@ use crate::keyspace::Store;
 use crate::protocol::error::CommandError;
 use crate::protocol::parse::integer;
 use crate::protocol::reply::Reply;
-use crate::types::collection::Collection;
+use crate::types::collection::{Collection, Direction};
 use crate::types::set::{add, are_members, members_of, open, remove};
 use bytes::Bytes;
 use dynamo::object::Kind;
@@ -45,7 +45,7 @@ pub(crate) async fn smembers(store: &Store<'_>, key: &Bytes) -> Result<Reply, Co
     let build =
         |entries: Vec<Entry>| Reply::Set(entries.iter().map(|entry| Reply::Bulk(name_of(&entry.key))).collect());
     let mut indexes = 0..set.len();
-    while let Some(part) = reply.next_part(&mut indexes, /* backwards */ false) {
+    while let Some(part) = reply.next_part(&mut indexes, Direction::Forward) {
         reply.push_read(set.entries(MEMBERS_TREE, part).await.map(build))?;
     }
     reply.finish(build(set.entries(MEMBERS_TREE, indexes).await?))

@@ -9,6 +9,7 @@ use crate::keyspace::Store;
 use crate::protocol::error::CommandError;
 use crate::protocol::parse::integer;
 use crate::protocol::reply::{Reply, format_double};
+use crate::types::collection::Direction;
 use crate::types::encoding::sorted_set::Members;
 use crate::types::sorted_set::{Bounds, LexBound, SortedSet};
 use bytes::Bytes;
@@ -172,7 +173,11 @@ pub(crate) async fn zmscore(store: &Store<'_>, arguments: &[Bytes]) -> Result<Re
 }
 
 /// `ZRANK key member [WITHSCORE]`, `ZREVRANK`
-pub(crate) async fn zrank(store: &Store<'_>, arguments: &[Bytes], reverse: bool) -> Result<Reply, CommandError> {
+pub(crate) async fn zrank(
+    store: &Store<'_>,
+    arguments: &[Bytes],
+    direction: Direction,
+) -> Result<Reply, CommandError> {
     let with_score = match &arguments[3..] {
         [] => false,
         [option] if option.eq_ignore_ascii_case(b"withscore") => true,
@@ -183,7 +188,10 @@ pub(crate) async fn zrank(store: &Store<'_>, arguments: &[Bytes], reverse: bool)
         return Ok(if with_score { Reply::NullArray } else { Reply::Null });
     };
     let ascending_rank = set.rank(&arguments[2], score).await?;
-    let rank = Reply::number(if reverse { set.len() - 1 - ascending_rank } else { ascending_rank });
+    let rank = Reply::number(match direction {
+        Direction::Forward => ascending_rank,
+        Direction::Backward => set.len() - 1 - ascending_rank,
+    });
     Ok(if with_score { Reply::Array(vec![rank, Reply::Double(score)]) } else { rank })
 }
 
@@ -205,18 +213,22 @@ pub(crate) enum RangeBy {
 /// The parsed options of a range command.
 pub(crate) struct RangeQuery {
     by: RangeBy,
-    reverse: bool,
+    direction: Direction,
     with_scores: bool,
     /// The offset and count of LIMIT. A negative count means no limit.
     limit: Option<(i64, i64)>,
 }
 
 impl RangeQuery {
-    /// Parses the options after the bounds. `by` and `reverse` are what the command's name implies, as in ZREVRANGEBYSCORE. If
+    /// Parses the options after the bounds. `by` and `direction` are what the command's name implies, as in ZREVRANGEBYSCORE. If
     /// `by` is `None`, as for ZRANGE, the options may include BYSCORE, BYLEX and REV.
-    pub(crate) fn parse(by: Option<RangeBy>, reverse: bool, mut options: &[Bytes]) -> Result<Self, CommandError> {
+    pub(crate) fn parse(
+        by: Option<RangeBy>,
+        direction: Direction,
+        mut options: &[Bytes],
+    ) -> Result<Self, CommandError> {
         let accepts_by_and_rev = by.is_none();
-        let mut query = Self { by: by.unwrap_or(RangeBy::Rank), reverse, with_scores: false, limit: None };
+        let mut query = Self { by: by.unwrap_or(RangeBy::Rank), direction, with_scores: false, limit: None };
         while let [option, rest @ ..] = options {
             options = match (option.to_ascii_lowercase().as_slice(), rest) {
                 (b"withscores", rest) => {
@@ -237,7 +249,7 @@ impl RangeQuery {
                     rest
                 }
                 (b"rev", rest) if accepts_by_and_rev => {
-                    query.reverse = true;
+                    query.direction = Direction::Backward;
                     rest
                 }
                 _ => return Err(CommandError::Syntax),
@@ -268,25 +280,28 @@ impl RangeQuery {
             let start = integer(start).ok_or(CommandError::NotInteger)?;
             let end = integer(end).ok_or(CommandError::NotInteger)?;
             let ranks = lists::resolve_range(start, end, length);
-            return Ok(if self.reverse { length - ranks.end..length - ranks.start } else { ranks });
+            return Ok(match self.direction {
+                Direction::Forward => ranks,
+                Direction::Backward => length - ranks.end..length - ranks.start,
+            });
         }
         // In a reverse range, the upper bound comes first.
-        let (min, max) = if self.reverse { (end, start) } else { (start, end) };
+        let (min, max) = if self.direction == Direction::Backward { (end, start) } else { (start, end) };
         let bounds = if self.by == RangeBy::Lex { Bounds::parse_lex } else { Bounds::parse_scores }(min, max)?;
         let ranks = set.rank_range(&bounds).await?;
         let Some((offset, count)) = self.limit else { return Ok(ranks) };
         let Ok(offset) = u64::try_from(offset) else { return Ok(0..0) };
         let (offset, total) = (offset.min(ranks.end - ranks.start), ranks.end - ranks.start);
         let count = u64::try_from(count).unwrap_or(u64::MAX).min(total - offset);
-        Ok(match self.reverse {
-            false => ranks.start + offset..ranks.start + offset + count,
-            true => ranks.end - offset - count..ranks.end - offset,
+        Ok(match self.direction {
+            Direction::Forward => ranks.start + offset..ranks.start + offset + count,
+            Direction::Backward => ranks.end - offset - count..ranks.end - offset,
         })
     }
 
     async fn select(&self, set: &mut SortedSet<'_>, ranks: Range<u64>) -> Result<Members, CommandError> {
         let mut members = set.slice(ranks).await?;
-        if self.reverse {
+        if self.direction == Direction::Backward {
             members.reverse();
         }
         Ok(members)
@@ -298,13 +313,13 @@ pub(crate) async fn zrange(
     store: &Store<'_>,
     arguments: &[Bytes],
     by: Option<RangeBy>,
-    reverse: bool,
+    direction: Direction,
 ) -> Result<Reply, CommandError> {
-    let query = RangeQuery::parse(by, reverse, &arguments[4..])?;
+    let query = RangeQuery::parse(by, direction, &arguments[4..])?;
     let mut set = SortedSet::open(store, &arguments[1]).await?;
     let (mut ranks, mut reply) =
         (query.rank_range(&mut set, &arguments[2], &arguments[3]).await?, LongReply::new(store));
-    while let Some(part) = reply.next_part(&mut ranks, query.reverse) {
+    while let Some(part) = reply.next_part(&mut ranks, query.direction) {
         reply.push_read(
             query.select(&mut set, part).await.map(|members| members_reply(members, query.with_scores)),
         )?;
@@ -314,8 +329,7 @@ pub(crate) async fn zrange(
 
 /// `ZRANGESTORE destination source start stop …`
 pub(crate) async fn zrangestore(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
-    let (by, reverse) = (None, false);
-    let query = RangeQuery::parse(by, reverse, &arguments[5..])?;
+    let query = RangeQuery::parse(/* by */ None, Direction::Forward, &arguments[5..])?;
     if query.with_scores {
         return Err(CommandError::Syntax);
     }
@@ -339,8 +353,8 @@ pub(super) async fn store_members(
 
 /// `ZREMRANGEBYRANK key start stop`, `ZREMRANGEBYSCORE`, `ZREMRANGEBYLEX`
 pub(crate) async fn zremrange(store: &Store<'_>, arguments: &[Bytes], by: RangeBy) -> Result<Reply, CommandError> {
-    let (reverse, no_options) = (false, &[]);
-    let query = RangeQuery::parse(Some(by), reverse, no_options)?;
+    let no_options = &[];
+    let query = RangeQuery::parse(Some(by), Direction::Forward, no_options)?;
     let mut set = SortedSet::open(store, &arguments[1]).await?;
     let ranks = query.rank_range(&mut set, &arguments[2], &arguments[3]).await?;
     let removed = ranks.end - ranks.start;

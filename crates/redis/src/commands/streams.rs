@@ -7,6 +7,7 @@ use crate::keyspace::Store;
 use crate::protocol::error::{CommandError, excerpt};
 use crate::protocol::parse::{integer, parse_timeout_ms};
 use crate::protocol::reply::Reply;
+use crate::types::collection::Direction;
 use crate::types::entry_id::EntryId;
 use crate::types::stream::Stream;
 use crate::types::value::Entry;
@@ -106,8 +107,15 @@ pub(crate) fn parse_bound(text: &Bytes, is_start: bool) -> Result<EntryId, Comma
 }
 
 /// `XRANGE key start end [COUNT count]`, `XREVRANGE key end start [COUNT count]`
-pub(crate) async fn xrange(store: &Store<'_>, arguments: &[Bytes], reverse: bool) -> Result<Reply, CommandError> {
-    let (start, end) = if reverse { (&arguments[3], &arguments[2]) } else { (&arguments[2], &arguments[3]) };
+pub(crate) async fn xrange(
+    store: &Store<'_>,
+    arguments: &[Bytes],
+    direction: Direction,
+) -> Result<Reply, CommandError> {
+    let (start, end) = match direction {
+        Direction::Forward => (&arguments[2], &arguments[3]),
+        Direction::Backward => (&arguments[3], &arguments[2]),
+    };
     let (start, end) = (parse_bound(start, true)?, parse_bound(end, false)?);
     let count = match &arguments[4..] {
         [] => u64::MAX,
@@ -122,19 +130,18 @@ pub(crate) async fn xrange(store: &Store<'_>, arguments: &[Bytes], reverse: bool
     }
     let mut indexes = stream.index_range(start, end).await?;
     let count = count.min(indexes.end - indexes.start);
-    if reverse {
-        indexes.start = indexes.end - count;
-    } else {
-        indexes.end = indexes.start + count;
+    match direction {
+        Direction::Forward => indexes.end = indexes.start + count,
+        Direction::Backward => indexes.start = indexes.end - count,
     }
     let build = |mut entries: Vec<Entry>| {
-        if reverse {
+        if direction == Direction::Backward {
             entries.reverse();
         }
         Reply::Array(entries.iter().map(Entry::reply).collect())
     };
     let mut reply = LongReply::new(store);
-    while let Some(part) = reply.next_part(&mut indexes, reverse) {
+    while let Some(part) = reply.next_part(&mut indexes, direction) {
         reply.push_read(stream.entries(part).await.map(build))?;
     }
     reply.finish(build(stream.entries(indexes).await?))

@@ -2,7 +2,7 @@
 //!
 //! The key of a chunk is its offset. Trailing zeros are not stored, and a chunk of only zeros is absent.
 
-use super::collection::Collection;
+use super::collection::{Collection, Direction};
 use crate::clients::memory::MemoryReservation;
 use crate::collections::Entry;
 use crate::keyspace::Store;
@@ -90,8 +90,7 @@ impl Chunks<'_> {
             let (offset, part) = overlap(entry.key.try_get_u32().unwrap_or(0) as usize, &entry.value, &range);
             Ok(visit(offset, part))
         };
-        let backwards = false;
-        self.0.walk(CHUNKS, first..last + u64::from(has_last), backwards, visit_entry).await
+        self.0.walk(CHUNKS, first..last + u64::from(has_last), Direction::Forward, visit_entry).await
     }
 
     /// Returns the bytes in a range. Fails if it exceeds the maximum reply size.

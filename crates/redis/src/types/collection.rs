@@ -14,6 +14,7 @@ mod walk;
 
 pub(crate) use fetch::STEP_BYTES;
 pub(super) use save::SMALL_ROOT_BYTES;
+pub(crate) use walk::Direction;
 
 use super::encoding::sorted_set::UNINDEXED_MEMBERS_MAX;
 use super::legacy;

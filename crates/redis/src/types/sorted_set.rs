@@ -5,7 +5,7 @@
 
 mod name_index;
 
-use super::collection::Collection;
+use super::collection::{Collection, Direction};
 use super::encoding::sorted_set::{Members, build_trees, decode_member, encode_score, score_entry, score_key};
 use crate::collections::Entry;
 use crate::keyspace::{ReadResult, Store};
@@ -191,8 +191,7 @@ impl<'a> SortedSet<'a> {
             let (member, score) = decode_member(&entry);
             visit(member, score)
         };
-        let backwards = false;
-        self.trees.walk_ranges(BY_SCORE, ranks, backwards, visit).await
+        self.trees.walk_ranges(BY_SCORE, ranks, Direction::Forward, visit).await
     }
 
     /// Returns the members at these ranks.

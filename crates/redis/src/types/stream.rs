@@ -9,7 +9,7 @@ mod producers;
 
 pub(crate) use producers::MessageId;
 
-use super::collection::{Collection, SMALL_ROOT_BYTES};
+use super::collection::{Collection, Direction, SMALL_ROOT_BYTES};
 use super::encoding::stream::{
     CORRUPT, Consumer, Group, Head, Pending, assemble, decode_consumer, decode_entry, decode_pending,
     encode_consumer, encode_entry, encode_pending, id_of, key_of, split_into_trees,
@@ -287,8 +287,7 @@ impl<'a> Stream<'a> {
         let (tree, key) = (pending_tree(group), key_of(from));
         let (start, _) = self.collection.with_tree(tree, |pending| pending.rank(&key)).await?;
         let visit = |_, stored| decode_pending(stored).map(|(id, pending)| visit(id, pending));
-        let backwards = false;
-        self.collection.search(tree, start..u64::MAX, backwards, visit).await
+        self.collection.search(tree, start..u64::MAX, Direction::Forward, visit).await
     }
 
     /// Like [`visit_pending`](Self::visit_pending), for the entries of one consumer. They are not indexed, so the search passes over

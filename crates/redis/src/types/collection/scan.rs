@@ -1,5 +1,6 @@
 //! Iterates over a set, hash or sorted set with a cursor.
 
+use super::walk::Direction;
 use super::{Collection, STEP_BYTES};
 use crate::collections::{Entry, cursor_of, first_key_at_cursor, name_of};
 use crate::protocol::error::CommandError;
@@ -45,8 +46,7 @@ impl Collection<'_> {
                 entries.push(entry);
                 Ok(true)
             };
-            let backwards = false;
-            self.search(tree, from..from.saturating_add(count).saturating_add(1), backwards, add).await?;
+            self.search(tree, from..from.saturating_add(count).saturating_add(1), Direction::Forward, add).await?;
         }
         Ok((entries, next))
     }

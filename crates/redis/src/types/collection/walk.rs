@@ -14,6 +14,15 @@ const BATCH_ENTRIES_MAX: u64 = 1 << 16;
 /// The number of entries is adapted, to keep the size of a batch below this many bytes.
 const BATCH_BYTES: usize = 1 << 20;
 
+/// The order in which a range is traversed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Direction {
+    /// From the lowest index to the highest.
+    Forward,
+    /// From the highest index to the lowest.
+    Backward,
+}
+
 /// What a walk does with the entries that it has visited.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Purpose {
@@ -24,15 +33,15 @@ enum Purpose {
 }
 
 impl Collection<'_> {
-    /// Calls `visit` for each entry in a range of indexes, in reverse order if `backwards` is set, until it returns `false`.
+    /// Calls `visit` for each entry in a range of indexes, in the given direction, until it returns `false`.
     pub(crate) async fn walk(
         &mut self,
         tree: usize,
         range: Range<u64>,
-        backwards: bool,
+        direction: Direction,
         visit: impl FnMut(u64, Entry) -> Result<bool, CommandError> + Send,
     ) -> Result<(), CommandError> {
-        self.visit_ranges(tree, vec![range], backwards, Purpose::Collect, visit).await
+        self.visit_ranges(tree, vec![range], direction, Purpose::Collect, visit).await
     }
 
     /// Like `walk`, but for a sequence of ranges, whose pages are fetched together.
@@ -40,10 +49,10 @@ impl Collection<'_> {
         &mut self,
         tree: usize,
         ranges: Vec<Range<u64>>,
-        backwards: bool,
+        direction: Direction,
         visit: impl FnMut(u64, Entry) -> Result<bool, CommandError> + Send,
     ) -> Result<(), CommandError> {
-        self.visit_ranges(tree, ranges, backwards, Purpose::Collect, visit).await
+        self.visit_ranges(tree, ranges, direction, Purpose::Collect, visit).await
     }
 
     /// Like `walk`, but can visit more data than a transaction may hold. `visit` must retain only a bounded part of it.
@@ -51,11 +60,11 @@ impl Collection<'_> {
         &mut self,
         tree: usize,
         range: Range<u64>,
-        backwards: bool,
+        direction: Direction,
         visit: impl FnMut(u64, Entry) -> Result<bool, CommandError> + Send,
     ) -> Result<(), CommandError> {
         self.release_pages();
-        self.visit_ranges(tree, vec![range], backwards, Purpose::Search, visit).await?;
+        self.visit_ranges(tree, vec![range], direction, Purpose::Search, visit).await?;
         self.release_pages();
         Ok(())
     }
@@ -95,7 +104,7 @@ impl Collection<'_> {
         &mut self,
         tree: usize,
         mut remaining: Vec<Range<u64>>,
-        backwards: bool,
+        direction: Direction,
         purpose: Purpose,
         mut visit: impl FnMut(u64, Entry) -> Result<bool, CommandError> + Send,
     ) -> Result<(), CommandError> {
@@ -105,7 +114,7 @@ impl Collection<'_> {
         remaining.reverse();
         while !remaining.is_empty() {
             let mut after_batch = remaining.clone();
-            let parts = pop_ranges(&mut after_batch, batch_size, backwards);
+            let parts = pop_ranges(&mut after_batch, batch_size, direction);
             if batch_size > 1 && !self.try_prefetch(tree, &parts, Tree::load, bytes_max).await? {
                 batch_size = (batch_size / 16).max(1);
             } else {
@@ -114,7 +123,7 @@ impl Collection<'_> {
                     let entries = self.with_tree(tree, |tree| tree.range(part.clone())).await?;
                     bytes += entries.iter().map(Entry::bytes).sum::<usize>();
                     let mut entries: Vec<_> = part.zip(entries).collect();
-                    if backwards {
+                    if direction == Direction::Backward {
                         entries.reverse();
                     }
                     for (index, entry) in entries {
@@ -144,8 +153,7 @@ impl Collection<'_> {
             entries.push(entry);
             CommandError::check_elements(bytes, size_of_val(&entries[..]), bytes_max).map(|()| true)
         };
-        let backwards = false;
-        self.walk(tree, range, backwards, add).await?;
+        self.walk(tree, range, Direction::Forward, add).await?;
         Ok(entries)
     }
 
@@ -161,8 +169,7 @@ impl Collection<'_> {
             entries.extend((bytes <= STEP_BYTES || entries.is_empty()).then_some(entry));
             Ok(bytes < STEP_BYTES)
         };
-        let backwards = false;
-        self.search(tree, range, backwards, add).await?;
+        self.search(tree, range, Direction::Forward, add).await?;
         Ok(entries)
     }
 
@@ -178,16 +185,22 @@ impl Collection<'_> {
     }
 }
 
-/// Removes up to `count` indexes from `remaining`, starting with its last range, and returns them as ranges. If `backwards` is set,
+/// Removes up to `count` indexes from `remaining`, starting with its last range, and returns them as ranges. Going backward, it
 /// takes the highest indexes of each range first.
-fn pop_ranges(remaining: &mut Vec<Range<u64>>, mut count: u64, backwards: bool) -> Vec<Range<u64>> {
+fn pop_ranges(remaining: &mut Vec<Range<u64>>, mut count: u64, direction: Direction) -> Vec<Range<u64>> {
     let mut parts = Vec::new();
     while count > 0
         && let Some(mut range) = remaining.pop()
     {
         let taken = count.min(range.end.saturating_sub(range.start));
-        let part = if backwards { range.end - taken..range.end } else { range.start..range.start + taken };
-        range = if backwards { range.start..part.start } else { part.end..range.end };
+        let part = match direction {
+            Direction::Forward => range.start..range.start + taken,
+            Direction::Backward => range.end - taken..range.end,
+        };
+        range = match direction {
+            Direction::Forward => part.end..range.end,
+            Direction::Backward => range.start..part.start,
+        };
         remaining.extend((!range.is_empty()).then_some(range));
         parts.extend((taken > 0).then_some(part));
         count -= taken;

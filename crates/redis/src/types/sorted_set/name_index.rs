@@ -8,7 +8,7 @@ use super::{ALL_RANKS, BY_SCORE, SortedSet};
 use crate::collections::{Entry, MissingPages, Tree, cursor_of, hash_prefixed, name_of};
 use crate::protocol::error::CommandError;
 use crate::store::SLOT_WRITTEN_BYTES_MAX;
-use crate::types::collection::{STEP_BYTES, hash_prefixed_keys};
+use crate::types::collection::{Direction, STEP_BYTES, hash_prefixed_keys};
 use crate::types::encoding::sorted_set::{
     Members, UNINDEXED_MEMBERS_MAX, decode_member, decode_score, name_entry,
 };
@@ -87,8 +87,7 @@ impl SortedSet<'_> {
             }
             Ok(true)
         };
-        let backwards = false;
-        self.trees.search(BY_SCORE, self.indexed_count()..self.len(), backwards, visit).await?;
+        self.trees.search(BY_SCORE, self.indexed_count()..self.len(), Direction::Forward, visit).await?;
         self.search = search;
         Ok(())
     }
@@ -112,8 +111,7 @@ impl SortedSet<'_> {
             remaining.extend((position >= cursor).then_some((position, rank, entry.bytes())));
             Ok(true)
         };
-        let backwards = false;
-        self.trees.search(BY_SCORE, ALL_RANKS, backwards, visit).await?;
+        self.trees.search(BY_SCORE, ALL_RANKS, Direction::Forward, visit).await?;
         remaining.sort_unstable();
         let (mut ranks, mut bytes) = (Vec::new(), 0);
         for group in remaining.chunk_by(|left, right| left.0 == right.0) {
