@@ -13,6 +13,7 @@ use crate::types::value::{Field, Value};
 use crate::users::acl_file;
 use annulus_fuzz::{FuzzRng, fuzz, mutate, mutate_text, with_memory_limit};
 use bytes::{Bytes, BytesMut};
+use dynamo::object::Kind;
 
 fn limits() -> Limits {
     Limits {
@@ -155,8 +156,8 @@ fn argument_parsers_survive_any_input() {
             (0..1 + rng.below(5)).map(|_| Bytes::from_static(rng.pick::<&[u8]>(&words))).collect();
         // The first argument of `HSCAN` or `SSCAN` after the key is the cursor.
         words[0] = Bytes::from(number);
-        let is_hash = rng.one_in(2);
-        if let Ok(scan) = CollectionScan::parse(&words, is_hash) {
+        let kind = if rng.one_in(2) { Kind::Hash } else { Kind::Set };
+        if let Ok(scan) = CollectionScan::parse(&words, kind) {
             let _ = scan.matches(&text);
         }
     });

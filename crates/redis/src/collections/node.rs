@@ -6,7 +6,7 @@
 
 mod insert;
 
-pub(super) use insert::SMALL_PAGE_BYTES_MAX;
+pub(super) use insert::{PutMode, SMALL_PAGE_BYTES_MAX};
 
 use super::items::{Entry, LeafItem, Separator, delimited_at, put_delimited};
 use bytes::{Buf, Bytes};
@@ -129,6 +129,13 @@ fn child_position(children: &[Child], stored: &[u8], key: &[u8]) -> usize {
     children.partition_point(|child| child.separator.key(stored) <= key).max(1) - 1
 }
 
+/// Whether to load the leaves that lie entirely within a range. A read needs them, but a removal does not.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum CoveredLeaves {
+    Load,
+    Skip,
+}
+
 impl Node {
     /// Creates a leaf from entries in ascending order.
     pub(super) fn leaf(entries: Vec<Entry>) -> Self {
@@ -212,12 +219,11 @@ impl Node {
         }
     }
 
-    /// Attaches the pages for a range of indexes, and adds those that are unavailable to `missing`. Leaves that lie entirely
-    /// within the range are attached only if `includes_covered_leaves` is set. A read needs these leaves, but a removal does not.
+    /// Attaches the pages for a range of indexes, and adds those that are unavailable to `missing`.
     pub(super) fn load(
         &mut self,
         mut range: Range<u64>,
-        includes_covered_leaves: bool,
+        covered: CoveredLeaves,
         pages: &mut SuppliedPages,
         missing: &mut Vec<PageRef>,
     ) {
@@ -225,9 +231,9 @@ impl Node {
         for child in children {
             let overlap = take_overlap(&mut range, child.page.count);
             let is_covered = overlap == (0..child.page.count);
-            if !overlap.is_empty() && (includes_covered_leaves || !is_covered || *level > 1) {
+            if !overlap.is_empty() && (covered == CoveredLeaves::Load || !is_covered || *level > 1) {
                 match child.load(pages) {
-                    Ok(node) => node.load(overlap, includes_covered_leaves, pages, missing),
+                    Ok(node) => node.load(overlap, covered, pages, missing),
                     Err(MissingPages(page)) => missing.extend(page),
                 }
             }

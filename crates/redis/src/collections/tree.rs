@@ -7,7 +7,9 @@
 //! Ordered Indexes", 1972; with counts as in Knuth, vol. 3, § 6.2.3.)
 
 use super::items::Entry;
-use super::node::{LARGE_BYTES, MissingPages, Node, PageRef, SMALL_PAGE_BYTES_MAX, SuppliedPages, hash};
+use super::node::{
+    CoveredLeaves, LARGE_BYTES, MissingPages, Node, PageRef, PutMode, SMALL_PAGE_BYTES_MAX, SuppliedPages, hash,
+};
 use annulus_store::PATH_BYTES_MAX;
 use bytes::Bytes;
 use std::ops::Range;
@@ -149,20 +151,18 @@ impl Tree {
 
     /// Inserts an entry at an index. The caller must keep the keys in order.
     pub(crate) fn insert(&mut self, index: u64, entry: &Entry) -> Result<(), MissingPages> {
-        let replaces = false;
-        self.put(index, entry, replaces)
+        self.put(index, entry, PutMode::Insert)
     }
 
     /// Replaces the entry at an index with one that has the same key.
     pub(crate) fn replace(&mut self, index: u64, entry: &Entry) -> Result<(), MissingPages> {
-        let replaces = true;
-        self.put(index, entry, replaces)
+        self.put(index, entry, PutMode::Replace)
     }
 
-    fn put(&mut self, index: u64, entry: &Entry, replaces: bool) -> Result<(), MissingPages> {
+    fn put(&mut self, index: u64, entry: &Entry, mode: PutMode) -> Result<(), MissingPages> {
         // The position of the root's new or enlarged item (an entry or a child). It determines where the root is split.
-        let grown_position = self.root.put(index, entry, replaces, &mut self.supplied)?;
-        self.has_new_large_key |= !replaces && entry.key.len() > LARGE_BYTES;
+        let grown_position = self.root.put(index, entry, mode, &mut self.supplied)?;
+        self.has_new_large_key |= mode == PutMode::Insert && entry.key.len() > LARGE_BYTES;
         if !self.is_flat {
             let bytes_max = if self.is_leaf() { ROOT_BYTES_MAX } else { SMALL_PAGE_BYTES_MAX };
             self.root.split_root(grown_position, bytes_max);
@@ -205,8 +205,7 @@ impl Tree {
             return Ok(());
         }
         // *Covered* leaves, which lie entirely within the range, are removed without being read.
-        let includes_covered_leaves = false;
-        self.load_pages(&range, includes_covered_leaves)?;
+        self.load_pages(&range, CoveredLeaves::Skip)?;
         self.root.remove(range, &mut self.unused);
         // Remove levels at the top that have only one child left.
         self.root.collapse(&mut self.unused);
@@ -223,8 +222,7 @@ impl Tree {
 
     /// Ensures that the pages for a range of indexes are in memory.
     pub(crate) fn load(&mut self, range: &Range<u64>) -> Result<(), MissingPages> {
-        let includes_covered_leaves = true;
-        self.load_pages(range, includes_covered_leaves)
+        self.load_pages(range, CoveredLeaves::Load)
     }
 
     /// Ensures that the pages for a key are in memory.
@@ -232,9 +230,9 @@ impl Tree {
         self.root.load_leaf(key, &mut self.supplied).map(drop)
     }
 
-    fn load_pages(&mut self, range: &Range<u64>, includes_covered_leaves: bool) -> Result<(), MissingPages> {
+    fn load_pages(&mut self, range: &Range<u64>, covered: CoveredLeaves) -> Result<(), MissingPages> {
         let mut missing = Vec::new();
-        self.root.load(range.clone(), includes_covered_leaves, &mut self.supplied, &mut missing);
+        self.root.load(range.clone(), covered, &mut self.supplied, &mut missing);
         if missing.is_empty() { Ok(()) } else { Err(MissingPages(missing)) }
     }
 }

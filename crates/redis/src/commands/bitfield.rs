@@ -1,5 +1,6 @@
 //! BITFIELD: integers of any width within a string.
 
+use crate::catalogue::table::Access;
 use crate::keyspace::Store;
 use crate::protocol::error::CommandError;
 use crate::protocol::parse::integer;
@@ -15,11 +16,11 @@ pub(super) const INVALID_OFFSET: CommandError =
 
 /// `BITFIELD key [GET type offset | [OVERFLOW WRAP|SAT|FAIL] SET type offset value | INCRBY type offset increment] …`
 ///
-/// `read_only` is set for `BITFIELD_RO`. Otherwise, the caller runs this function in a transaction.
+/// `access` is `Read` for `BITFIELD_RO`. Otherwise, the caller runs this function in a transaction.
 pub(crate) async fn bitfield(
     store: &Store<'_>,
     arguments: &[Bytes],
-    read_only: bool,
+    access: Access,
 ) -> Result<Reply, CommandError> {
     let operations = parse(&arguments[2..], string::length_max(store.inner))?;
     let write_end_bit = operations
@@ -27,7 +28,7 @@ pub(crate) async fn bitfield(
         .filter(|operation| operation.writes())
         .map(|operation| operation.offset + operation.integer_type.bits)
         .max();
-    if read_only && write_end_bit.is_some() {
+    if access == Access::Read && write_end_bit.is_some() {
         return Err(CommandError::Fixed("ERR BITFIELD_RO only supports the GET subcommand"));
     }
     let mut value = StoredString::open(store, &arguments[1]).await?;

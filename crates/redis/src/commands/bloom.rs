@@ -1,6 +1,7 @@
 //! The `BF.*` commands, for Bloom filters.
 
 use super::sorted_sets::parse_nearest_float;
+use crate::catalogue::table::Id;
 use crate::keyspace::Store;
 use crate::protocol::error::CommandError;
 use crate::protocol::parse::integer;
@@ -30,7 +31,8 @@ impl Options {
     const DEFAULT_EXPANSION: u32 = 2;
 
     /// Parses options. Only `BF.INSERT` has those that `BF.RESERVE` takes by position.
-    fn parse(mut self, words: &[Bytes], is_insert: bool) -> Result<Self, CommandError> {
+    fn parse(mut self, words: &[Bytes], command: Id) -> Result<Self, CommandError> {
+        let is_insert = command == Id::BfInsert;
         let mut words = words.iter();
         while let Some(word) = words.next() {
             let mut value = || words.next().ok_or(CommandError::Syntax);
@@ -75,8 +77,7 @@ fn boolean(store: &Store<'_>, value: bool) -> Reply {
 /// `BF.RESERVE key error_rate capacity [EXPANSION expansion] [NONSCALING]`
 pub(crate) async fn reserve(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     let (error_rate, capacity) = (parse_error_rate(&arguments[2])?, parse_capacity(&arguments[3])?);
-    let is_insert = false;
-    let options = Options { capacity, error_rate, ..Options::DEFAULT }.parse(&arguments[4..], is_insert)?;
+    let options = Options { capacity, error_rate, ..Options::DEFAULT }.parse(&arguments[4..], Id::BfReserve)?;
     if !options.is_scaling && options.expansion > Some(0) {
         return Err(CommandError::Fixed("ERR Nonscaling filters cannot expand"));
     }
@@ -103,8 +104,7 @@ pub(crate) async fn madd(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply
 /// `BF.INSERT key [CAPACITY capacity] [ERROR rate] [EXPANSION expansion] [NOCREATE] [NONSCALING] ITEMS item [item …]`
 pub(crate) async fn insert(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     let first = first_inserted_item(arguments).ok_or_else(|| CommandError::Arity(String::from("bf.insert")))?;
-    let is_insert = true;
-    let options = Options::DEFAULT.parse(&arguments[2..first - 1], is_insert)?;
+    let options = Options::DEFAULT.parse(&arguments[2..first - 1], Id::BfInsert)?;
     add_items(store, &arguments[1], &arguments[first..], options).await.map(to_array)
 }
 

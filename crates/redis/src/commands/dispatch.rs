@@ -2,12 +2,13 @@
 
 use super::json::update::Arithmetic;
 use super::legacy::check_level;
+use super::lists::{self, IfMissing};
 use super::set_operands::SetOperation::{Difference, Intersection, Union};
-use super::sorted_sets::{self, RangeBy};
+use super::sorted_sets::{self, Extreme, RangeBy};
 use super::ttl::{self, Origin, Unit};
 use super::{
     annulus, bitfield, bitop, bits, bloom, digest, dump, field_expiry, geo, hashes, hyperloglog, increx, json,
-    keys, lcs, lists, multi_key, numbers, object, pubsub, scan, set, set_algebra, sets, slot_keys, sort,
+    keys, lcs, multi_key, numbers, object, pubsub, scan, set, set_algebra, sets, slot_keys, sort,
     sorted_set_algebra, stream_appends, stream_claims, stream_groups, stream_info, stream_removal, streams,
     strings,
 };

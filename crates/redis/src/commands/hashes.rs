@@ -97,15 +97,23 @@ pub(crate) async fn hmget(store: &Store<'_>, arguments: &[Bytes]) -> Result<Repl
     Ok(Reply::Array(values.into_iter().map(|value| value.map_or(Reply::Null, Reply::Bulk)).collect()))
 }
 
-/// Builds a reply from all fields of a hash. Unless it `has_values`, they may be empty.
+/// The parts of each field that a reply needs.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum FieldParts {
+    Name,
+    NameAndValue,
+}
+
+/// Builds a reply from all fields of a hash. Values that `parts` does not include may be empty.
 async fn all_fields(
     store: &Store<'_>,
     key: &Bytes,
-    has_values: bool,
+    parts: FieldParts,
     build: fn(Vec<Entry>) -> Reply,
 ) -> Result<Reply, CommandError> {
     let (mut hash, mut reply) = (Hash::open(store, key).await?, LongReply::new(store));
     let (mut entries, mut from, mut bytes) = (Vec::new(), 0, 0);
+    let has_values = parts == FieldParts::NameAndValue;
     if has_values && hash.len() <= PART_ELEMENTS {
         entries = hash.entries().await?;
     } else {
@@ -131,7 +139,7 @@ async fn all_fields(
 
 /// `HGETALL key`
 pub(crate) async fn hgetall(store: &Store<'_>, key: &Bytes) -> Result<Reply, CommandError> {
-    all_fields(store, key, /* has_values */ true, |entries| {
+    all_fields(store, key, FieldParts::NameAndValue, |entries| {
         let fields = entries.into_iter().map(decode_field);
         Reply::Map(fields.map(|(name, value)| (Reply::Bulk(name), Reply::Bulk(value))).collect())
     })
@@ -143,12 +151,12 @@ pub(crate) async fn hkeys(store: &Store<'_>, key: &Bytes) -> Result<Reply, Comma
     let names = |entries: Vec<Entry>| {
         Reply::Array(entries.into_iter().map(|entry| Reply::Bulk(decode_field(entry).0)).collect())
     };
-    all_fields(store, key, /* has_values */ false, names).await
+    all_fields(store, key, FieldParts::Name, names).await
 }
 
 /// `HVALS key`
 pub(crate) async fn hvals(store: &Store<'_>, key: &Bytes) -> Result<Reply, CommandError> {
-    all_fields(store, key, /* has_values */ true, values_reply).await
+    all_fields(store, key, FieldParts::NameAndValue, values_reply).await
 }
 
 /// `HLEN key`
@@ -158,8 +166,7 @@ pub(crate) async fn hlen(store: &Store<'_>, key: &Bytes) -> Result<Reply, Comman
 
 /// `HSCAN key cursor [MATCH pattern] [COUNT count] [NOVALUES]`
 pub(crate) async fn hscan(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
-    let accepts_novalues = true;
-    let scan = CollectionScan::parse(&arguments[2..], accepts_novalues)?;
+    let scan = CollectionScan::parse(&arguments[2..], Kind::Hash)?;
     let (entries, next_cursor) = Hash::open(store, &arguments[1]).await?.scan(scan.cursor, scan.count).await?;
     let mut items = Vec::new();
     for (name, value) in entries.into_iter().map(decode_field).filter(|(name, _)| scan.matches(name)) {

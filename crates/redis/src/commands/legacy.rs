@@ -48,7 +48,7 @@ fn level_6_option(spec: &Spec, arguments: &[Bytes]) -> Option<&'static str> {
             options.producer.and(Some("idmp|idmpauto")).or(options.policy.and(Some(POLICY)))
         }
         Id::Xtrim => arguments[2..].iter().find_map(|word| DeletePolicy::parse(word).and(Some(POLICY))),
-        Id::Xreadgroup => parse_read(arguments, true).ok()?.min_idle_ms.and(Some("claim")),
+        Id::Xreadgroup => parse_read(arguments, Id::Xreadgroup).ok()?.min_idle_ms.and(Some("claim")),
         Id::Zunion | Id::Zinter | Id::Zunionstore | Id::Zinterstore => {
             // The options follow the command's name, `numkeys` and all keys.
             let options = arguments.get(2 + spec.keys_of(arguments).count()..)?;

@@ -45,15 +45,22 @@ pub(crate) fn resolve_range(start: i64, end: i64, length: u64) -> Range<u64> {
     if start < end { start.unsigned_abs()..end.unsigned_abs() } else { 0..0 }
 }
 
-/// `LPUSH key element [element …]` and `RPUSH`. `only_existing` is true for `LPUSHX` and `RPUSHX`.
+/// What a push does if the list does not exist.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum IfMissing {
+    Create,
+    Skip,
+}
+
+/// `LPUSH key element [element …]` and `RPUSH`, and `LPUSHX` and `RPUSHX`, which skip a missing list.
 pub(crate) async fn push(
     store: &Store<'_>,
     arguments: &[Bytes],
     end: End,
-    only_existing: bool,
+    if_missing: IfMissing,
 ) -> Result<Reply, CommandError> {
     let mut list = open(store, &arguments[1]).await?;
-    if only_existing && !list.exists {
+    if if_missing == IfMissing::Skip && !list.exists {
         return Ok(Reply::Integer(0));
     }
     for element in &arguments[2..] {

@@ -12,7 +12,8 @@ use super::sets;
 use crate::keyspace::{ReadResult, Scope, Store};
 use crate::protocol::error::CommandError;
 use crate::protocol::reply::Reply;
-use crate::types::{collection, set};
+use crate::types::collection::{self, CopyMode};
+use crate::types::set;
 use bytes::Bytes;
 use dynamo::object::{Change, Kind};
 
@@ -30,8 +31,7 @@ pub(crate) async fn rename(
     }
     // A stored key includes the database number.
     if from.stored_key(source) != to.stored_key(destination) {
-        let is_moved = true;
-        copy_value_to((from, source), &found, (to, destination), is_moved).await?;
+        copy_value_to((from, source), &found, (to, destination), CopyMode::Move).await?;
         from.delete(source.clone()).await?;
     }
     Ok(Reply::OK)
@@ -71,8 +71,7 @@ pub(crate) async fn copy(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply
     if found.visible().is_none() || (!replace && target.read(destination).await?.visible().is_some()) {
         return Ok(Reply::Integer(0));
     }
-    let is_moved = false;
-    copy_value_to((store, source), &found, (&target, destination), is_moved).await?;
+    copy_value_to((store, source), &found, (&target, destination), CopyMode::Copy).await?;
     Ok(Reply::Integer(1))
 }
 
@@ -108,19 +107,18 @@ pub(crate) fn copy_options(
     Ok((database, replace))
 }
 
-/// Overwrites `destination` with `found`, the value that was read from `source`, including its expiry time. `is_moved` means that the
-/// caller deletes the source afterwards, so the pages of a collection may be reused instead of copied.
+/// Overwrites `destination` with `found`, the value that was read from `source`, including its expiry time.
 async fn copy_value_to(
     (from, source): (&Store<'_>, &Bytes),
     found: &ReadResult,
     (to, destination): (&Store<'_>, &Bytes),
-    is_moved: bool,
+    mode: CopyMode,
 ) -> Result<(), CommandError> {
     match found.visible() {
         Some(visible) if matches!(visible.kind, Kind::String | Kind::Json) => {
             write_object(to, destination, found).await
         }
-        _ => collection::copy_to((from, source), found, (to, destination), is_moved).await,
+        _ => collection::copy_to((from, source), found, (to, destination), mode).await,
     }
 }
 

@@ -139,8 +139,7 @@ pub(crate) async fn spop(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply
 
 /// `SSCAN key cursor [MATCH pattern] [COUNT count]`
 pub(crate) async fn sscan(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
-    let is_hash = false;
-    let scan = CollectionScan::parse(&arguments[2..], is_hash)?;
+    let scan = CollectionScan::parse(&arguments[2..], Kind::Set)?;
     let mut set = open(store, &arguments[1]).await?;
     let (entries, next) = set.scan(MEMBERS_TREE, scan.cursor, scan.count).await?;
     let members = entries.iter().map(|entry| name_of(&entry.key)).filter(|member| scan.matches(member));
@@ -159,8 +158,8 @@ pub(crate) struct CollectionScan<'a> {
 }
 
 impl<'a> CollectionScan<'a> {
-    /// Parses the cursor and the options. NOVALUES is accepted only if `is_hash` is set.
-    pub(crate) fn parse(arguments: &'a [Bytes], is_hash: bool) -> Result<Self, CommandError> {
+    /// Parses the cursor and the options. NOVALUES is accepted only for a hash.
+    pub(crate) fn parse(arguments: &'a [Bytes], kind: Kind) -> Result<Self, CommandError> {
         let cursor = std::str::from_utf8(&arguments[0]).ok().and_then(|cursor| cursor.parse::<u64>().ok());
         let cursor = cursor.ok_or(CommandError::Cursor)?;
         let mut scan = Self { cursor, count: SCAN_COUNT_DEFAULT, pattern: None, names_only: false };
@@ -177,7 +176,7 @@ impl<'a> CollectionScan<'a> {
                         u64::try_from(count).ok().filter(|&count| count > 0).ok_or(CommandError::Syntax)?;
                     rest
                 }
-                (b"novalues", rest) if is_hash => {
+                (b"novalues", rest) if kind == Kind::Hash => {
                     scan.names_only = true;
                     rest
                 }

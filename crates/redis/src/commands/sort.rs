@@ -3,6 +3,7 @@
 use super::concurrent_reads::ConcurrencyLimit;
 use super::sorted_sets;
 use crate::catalogue::sort_options::SortOptions;
+use crate::catalogue::table::Access;
 use crate::keyspace::{ReadResult, Store};
 use crate::protocol::error::CommandError;
 use crate::protocol::reply::Reply;
@@ -16,10 +17,10 @@ const NOT_NUMBERS: CommandError = CommandError::Fixed("ERR One or more scores ca
 
 /// `SORT key [BY pattern] [LIMIT offset count] [GET pattern …] [ASC | DESC] [ALPHA] [STORE destination]`
 ///
-/// `read_only` is set for `SORT_RO`, which rejects `STORE`.
-pub(crate) async fn sort(store: &Store<'_>, arguments: &[Bytes], read_only: bool) -> Result<Reply, CommandError> {
+/// `access` is `Read` for `SORT_RO`, which rejects `STORE`.
+pub(crate) async fn sort(store: &Store<'_>, arguments: &[Bytes], access: Access) -> Result<Reply, CommandError> {
     let options = SortOptions::parse(&arguments[2..])?;
-    if read_only && options.destination.is_some() {
+    if access == Access::Read && options.destination.is_some() {
         return Err(CommandError::Syntax);
     }
     let found = store.read(&arguments[1]).await?;

@@ -13,6 +13,7 @@ use crate::types::collection::Direction;
 use crate::types::encoding::sorted_set::Members;
 use crate::types::sorted_set::{Bounds, LexBound, SortedSet};
 use bytes::Bytes;
+use dynamo::object::Kind;
 use std::ops::Range;
 
 pub(super) const NOT_FLOAT: CommandError = CommandError::Fixed("ERR value is not a valid float");
@@ -60,11 +61,16 @@ pub(super) fn parse_nearest_float(text: &[u8]) -> Option<f64> {
     text.parse::<f64>().ok().filter(|number| !number.is_nan())
 }
 
-/// Builds the reply for a list of members. With scores, each pair is a nested array in RESP3.
+/// Builds the reply for a list of members.
 pub(super) fn members_reply(members: Members, with_scores: bool) -> Reply {
     if !with_scores {
         return Reply::Array(members.into_iter().map(|(member, _)| Reply::Bulk(member)).collect());
     }
+    scored_members_reply(members)
+}
+
+/// Builds the reply for a list of members with their scores. Each pair is a nested array in RESP3.
+fn scored_members_reply(members: Members) -> Reply {
     Reply::Pairs(members.into_iter().map(|(member, score)| (Reply::Bulk(member), Reply::Double(score))).collect())
 }
 
@@ -196,8 +202,9 @@ pub(crate) async fn zrank(
 }
 
 /// `ZCOUNT key min max`, `ZLEXCOUNT`
-pub(crate) async fn zcount(store: &Store<'_>, arguments: &[Bytes], is_lex: bool) -> Result<Reply, CommandError> {
-    let bounds = if is_lex { Bounds::parse_lex } else { Bounds::parse_scores }(&arguments[2], &arguments[3])?;
+pub(crate) async fn zcount(store: &Store<'_>, arguments: &[Bytes], by: RangeBy) -> Result<Reply, CommandError> {
+    let bounds =
+        if by == RangeBy::Lex { Bounds::parse_lex } else { Bounds::parse_scores }(&arguments[2], &arguments[3])?;
     let ranks = SortedSet::open(store, &arguments[1]).await?.rank_range(&bounds).await?;
     Ok(Reply::number(ranks.end - ranks.start))
 }
@@ -367,8 +374,26 @@ pub(crate) async fn zremrange(store: &Store<'_>, arguments: &[Bytes], by: RangeB
     Ok(Reply::number(removed))
 }
 
+/// The end of a sorted set from which members are popped: the lowest or the highest scores.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Extreme {
+    Min,
+    Max,
+}
+
+impl Extreme {
+    /// Parses `MIN | MAX`.
+    pub(crate) fn parse(word: &Bytes) -> Result<Self, CommandError> {
+        match word.to_ascii_lowercase().as_slice() {
+            b"min" => Ok(Self::Min),
+            b"max" => Ok(Self::Max),
+            _ => Err(CommandError::Syntax),
+        }
+    }
+}
+
 /// `ZPOPMIN key [count]`, `ZPOPMAX`
-pub(crate) async fn zpop(store: &Store<'_>, arguments: &[Bytes], highest: bool) -> Result<Reply, CommandError> {
+pub(crate) async fn zpop(store: &Store<'_>, arguments: &[Bytes], from: Extreme) -> Result<Reply, CommandError> {
     let count = match &arguments[2..] {
         [] => None,
         [count] => {
@@ -377,12 +402,9 @@ pub(crate) async fn zpop(store: &Store<'_>, arguments: &[Bytes], highest: bool) 
         }
         _ => return Err(CommandError::Syntax),
     };
-    let popped = pop_members(store, &arguments[1], count.unwrap_or(1), highest).await?;
+    let popped = pop_members(store, &arguments[1], count.unwrap_or(1), from).await?;
     Ok(match count {
-        Some(_) => {
-            let with_scores = true;
-            members_reply(popped, with_scores)
-        }
+        Some(_) => scored_members_reply(popped),
         // Without a count, the reply is a flat array, even in RESP3.
         None => Reply::Array(
             popped.into_iter().flat_map(|(member, score)| [Reply::Bulk(member), Reply::Double(score)]).collect(),
@@ -395,7 +417,7 @@ async fn pop_members(
     store: &Store<'_>,
     key: &Bytes,
     count: usize,
-    highest: bool,
+    from: Extreme,
 ) -> Result<Members, CommandError> {
     let mut set = SortedSet::open(store, key).await?;
     let length = set.len();
@@ -403,8 +425,8 @@ async fn pop_members(
     if count == 0 {
         return Ok(Members::new());
     }
-    let mut popped = set.take(if highest { length - count..length } else { 0..count }).await?;
-    if highest {
+    let mut popped = set.take(if from == Extreme::Max { length - count..length } else { 0..count }).await?;
+    if from == Extreme::Max {
         popped.reverse();
     }
     set.save().await?;
@@ -432,8 +454,7 @@ pub(crate) async fn zrandmember(store: &Store<'_>, arguments: &[Bytes]) -> Resul
 
 /// `ZSCAN key cursor [MATCH pattern] [COUNT count]`
 pub(crate) async fn zscan(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
-    let is_hash = false;
-    let scan = CollectionScan::parse(&arguments[2..], is_hash)?;
+    let scan = CollectionScan::parse(&arguments[2..], Kind::SortedSet)?;
     let (members, next_cursor) =
         SortedSet::open(store, &arguments[1]).await?.scan(scan.cursor, scan.count).await?;
     let matching = members.into_iter().filter(|(member, _)| scan.matches(member));
@@ -443,9 +464,9 @@ pub(crate) async fn zscan(store: &Store<'_>, arguments: &[Bytes]) -> Result<Repl
 
 /// `ZMPOP numkeys key [key …] MIN | MAX [COUNT count]`
 pub(crate) async fn zmpop(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
-    let MultiPop { keys, from: highest, count } = MultiPop::parse(&arguments[1..], parse_is_max)?;
+    let MultiPop { keys, from, count } = MultiPop::parse(&arguments[1..], Extreme::parse)?;
     for key in keys {
-        let popped = pop_members(store, key, count, highest).await?;
+        let popped = pop_members(store, key, count, from).await?;
         if !popped.is_empty() {
             let pair = |(member, score)| Reply::Array(vec![Reply::Bulk(member), Reply::Double(score)]);
             let popped = Reply::Array(popped.into_iter().map(pair).collect());
@@ -455,19 +476,10 @@ pub(crate) async fn zmpop(store: &Store<'_>, arguments: &[Bytes]) -> Result<Repl
     Ok(Reply::NullArray)
 }
 
-/// Parses `MIN | MAX`. Returns `true` for MAX.
-pub(crate) fn parse_is_max(word: &Bytes) -> Result<bool, CommandError> {
-    match word.to_ascii_lowercase().as_slice() {
-        b"min" => Ok(false),
-        b"max" => Ok(true),
-        _ => Err(CommandError::Syntax),
-    }
-}
-
 /// `BZPOPMIN key [key …] timeout`, `BZPOPMAX`: tries each key once, without blocking. The caller does the waiting.
-pub(crate) async fn bzpop(store: &Store<'_>, arguments: &[Bytes], highest: bool) -> Result<Reply, CommandError> {
+pub(crate) async fn bzpop(store: &Store<'_>, arguments: &[Bytes], from: Extreme) -> Result<Reply, CommandError> {
     for key in &arguments[1..arguments.len() - 1] {
-        if let Some((member, score)) = pop_members(store, key, 1, highest).await?.pop() {
+        if let Some((member, score)) = pop_members(store, key, 1, from).await?.pop() {
             return Ok(Reply::Array(vec![Reply::Bulk(key.clone()), Reply::Bulk(member), Reply::Double(score)]));
         }
     }

@@ -1,8 +1,8 @@
 //! The commands that change the owner of pending entries: XCLAIM, XAUTOCLAIM and XNACK.
 
 use super::arguments::parse_positive;
-use super::stream_groups::{DEFAULT_SEQUENCE, RANGE_START, open_with_group};
-use super::streams::parse_bound;
+use super::stream_groups::{DEFAULT_SEQUENCE, open_with_group};
+use super::streams::{Endpoint, parse_bound};
 use crate::keyspace::Store;
 use crate::protocol::error::{CommandError, excerpt};
 use crate::protocol::parse::integer;
@@ -120,7 +120,7 @@ pub(crate) async fn xautoclaim(store: &Store<'_>, arguments: &[Bytes]) -> Result
     let (key, name, consumer) = (&arguments[1], &arguments[2], &arguments[3]);
     let invalid = CommandError::Fixed("ERR Invalid min-idle-time argument for XAUTOCLAIM");
     let mut claim = Claim::new(consumer, integer(&arguments[4]).ok_or(invalid)?, store.now_ms());
-    let start = parse_bound(&arguments[5], RANGE_START)?;
+    let start = parse_bound(&arguments[5], Endpoint::Start)?;
     let (mut count, mut rest) = (100, &arguments[6..]);
     while let [option, tail @ ..] = rest {
         rest = match (option.to_ascii_lowercase().as_slice(), tail) {

@@ -4,8 +4,9 @@
 //! `stream.head` is the metadata: `last` is the last ID that was added, and `added` counts all entries ever added. `group: usize` is
 //! an index into `head.groups`. In a group, `last` is the last ID that was delivered, and `read` is Redis's entries-read counter.
 
-use super::streams::{ReadQuery, parse_bound, parse_read, streams_reply};
+use super::streams::{Endpoint, ReadQuery, parse_bound, parse_read, streams_reply};
 use crate::catalogue::help;
+use crate::catalogue::table::Id;
 use crate::keyspace::Store;
 use crate::protocol::error::{CommandError, excerpt};
 use crate::protocol::parse::integer;
@@ -22,12 +23,6 @@ const IDLE_ENTRIES_MAX: usize = 100_000;
 const READ_UNKNOWN: u64 = 0;
 /// The sequence number of an ID that a client gives as milliseconds only.
 pub(super) const DEFAULT_SEQUENCE: u64 = 0;
-/// Makes `parse_bound` parse the start of a range.
-pub(super) const RANGE_START: bool = true;
-/// Makes `parse_bound` parse the end of a range.
-const RANGE_END: bool = false;
-/// Makes `parse_read` parse XREADGROUP instead of XREAD.
-const IN_GROUP: bool = true;
 
 const MISSING_GROUP_OPTION: CommandError = CommandError::Fixed("ERR Missing GROUP option for XREADGROUP");
 
@@ -219,7 +214,7 @@ pub(crate) async fn xgroup(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
     let (last, now_ms) = (stream.head.last, store.now_ms());
     let parse_id = |id: &Bytes| match &id[..] {
         b"$" => Ok(last),
-        b"-" | b"+" if subcommand == *b"setid" => parse_bound(id, RANGE_START),
+        b"-" | b"+" if subcommand == *b"setid" => parse_bound(id, Endpoint::Start),
         id => EntryId::parse(id, DEFAULT_SEQUENCE),
     };
     let (existing, missing) = (stream.group(name), || no_such_group(key, name));
@@ -280,7 +275,7 @@ async fn delete_consumer(stream: &mut Stream<'_>, group: usize, consumer: &Bytes
 ///
 /// Never blocks. To implement BLOCK, the connection runs the command again when [`has_work`] returns `true`.
 pub(crate) async fn xreadgroup(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
-    let query = parse_read(arguments, IN_GROUP)?;
+    let query = parse_read(arguments, Id::Xreadgroup)?;
     let (name, consumer) = query.group.ok_or(MISSING_GROUP_OPTION)?;
     let (mut found, now_ms) = (Vec::new(), store.now_ms());
     for (key, after) in query.streams.iter().zip(query.ids) {
@@ -313,7 +308,7 @@ pub(crate) async fn has_work(
     arguments: &[Bytes],
     has_waited: bool,
 ) -> Result<bool, CommandError> {
-    let query = parse_read(arguments, IN_GROUP)?;
+    let query = parse_read(arguments, Id::Xreadgroup)?;
     let (name, consumer) = query.group.ok_or(MISSING_GROUP_OPTION)?;
     for (key, after) in query.streams.iter().zip(query.ids) {
         let mut stream = Stream::open(store, key).await?;
@@ -381,7 +376,7 @@ pub(crate) async fn xpending(store: &Store<'_>, arguments: &[Bytes]) -> Result<R
             ]))
         }
         [start, end, count, consumer @ ..] if consumer.len() <= 1 => {
-            let (start, end) = (parse_bound(start, RANGE_START)?, parse_bound(end, RANGE_END)?);
+            let (start, end) = (parse_bound(start, Endpoint::Start)?, parse_bound(end, Endpoint::End)?);
             let count = usize::try_from(integer(count).ok_or(CommandError::NotInteger)?).unwrap_or(0);
             let mut replies = Vec::new();
             let visit = |id: EntryId, pending: Pending| {

@@ -82,6 +82,7 @@ pub(crate) async fn xdelex(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
         }
         outcomes.push(if exists { remove(&mut stream, id, policy).await? } else { NOT_FOUND });
     }
+    must_save |= has_found_any(&outcomes);
     save_and_reply(stream, outcomes, must_save).await
 }
 
@@ -99,7 +100,7 @@ pub(crate) async fn xackdel(store: &Store<'_>, arguments: &[Bytes]) -> Result<Re
         };
         outcomes.push(if was_pending { remove(&mut stream, id, policy).await? } else { NOT_FOUND });
     }
-    let must_save = false;
+    let must_save = has_found_any(&outcomes);
     save_and_reply(stream, outcomes, must_save).await
 }
 
@@ -149,9 +150,13 @@ async fn remove(stream: &mut Stream<'_>, id: EntryId, policy: DeletePolicy) -> R
     Ok(DELETED)
 }
 
-/// Saves the stream if any entry was found, or if `must_save` is set.
+fn has_found_any(outcomes: &[i64]) -> bool {
+    outcomes.iter().any(|&outcome| outcome != NOT_FOUND)
+}
+
+/// Saves the stream if `must_save` is set, and replies with the outcomes.
 async fn save_and_reply(stream: Stream<'_>, outcomes: Vec<i64>, must_save: bool) -> Result<Reply, CommandError> {
-    if must_save || outcomes.iter().any(|&outcome| outcome != NOT_FOUND) {
+    if must_save {
         stream.save().await?;
     }
     Ok(Reply::Array(outcomes.into_iter().map(Reply::Integer).collect()))

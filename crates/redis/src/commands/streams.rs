@@ -3,6 +3,7 @@
 //! `arguments` always starts with the command name. A stream's `head` is its metadata, such as the last ID that was added.
 
 use super::long_reply::LongReply;
+use crate::catalogue::table::Id;
 use crate::keyspace::Store;
 use crate::protocol::error::{CommandError, excerpt};
 use crate::protocol::parse::{integer, parse_timeout_ms};
@@ -91,15 +92,22 @@ pub(crate) async fn xsetid(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
     Ok(Reply::OK)
 }
 
+/// Which bound of a range an argument is.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Endpoint {
+    Start,
+    End,
+}
+
 /// Parses a bound of a range: `-`, `+`, an ID, or an ID prefixed with `(` to exclude it. Returns an inclusive bound.
-pub(crate) fn parse_bound(text: &Bytes, is_start: bool) -> Result<EntryId, CommandError> {
-    let default_sequence = if is_start { DEFAULT_SEQUENCE } else { u64::MAX };
+pub(crate) fn parse_bound(text: &Bytes, endpoint: Endpoint) -> Result<EntryId, CommandError> {
+    let default_sequence = if endpoint == Endpoint::Start { DEFAULT_SEQUENCE } else { u64::MAX };
     match &text[..] {
         b"-" => Ok(EntryId::MIN),
         b"+" => Ok(EntryId::MAX),
         [b'(', id @ ..] => {
             let id = EntryId::parse(id, default_sequence)?;
-            let next = if is_start { id.next() } else { id.previous() };
+            let next = if endpoint == Endpoint::Start { id.next() } else { id.previous() };
             next.ok_or(CommandError::Fixed("ERR invalid start or end ID for the interval"))
         }
         id => EntryId::parse(id, default_sequence),
@@ -116,7 +124,7 @@ pub(crate) async fn xrange(
         Direction::Forward => (&arguments[2], &arguments[3]),
         Direction::Backward => (&arguments[3], &arguments[2]),
     };
-    let (start, end) = (parse_bound(start, true)?, parse_bound(end, false)?);
+    let (start, end) = (parse_bound(start, Endpoint::Start)?, parse_bound(end, Endpoint::End)?);
     let count = match &arguments[4..] {
         [] => u64::MAX,
         [option, count] if option.eq_ignore_ascii_case(b"count") => {
@@ -169,7 +177,8 @@ const KEYWORD_SEARCH_START: usize = 4;
 
 /// Parses the arguments of XREAD and XREADGROUP:
 /// `[GROUP group consumer] [COUNT count] [BLOCK milliseconds] [NOACK] STREAMS key … id …`
-pub(crate) fn parse_read(arguments: &[Bytes], is_xreadgroup: bool) -> Result<ReadQuery<'_>, CommandError> {
+pub(crate) fn parse_read(arguments: &[Bytes], command: Id) -> Result<ReadQuery<'_>, CommandError> {
+    let is_xreadgroup = command == Id::Xreadgroup;
     let (mut group, mut count, mut timeout, mut no_ack) = (None, u64::MAX, None, false);
     let (mut position, mut min_idle_ms) = (1, None);
     while let Some(option) = arguments.get(position) {
@@ -218,7 +227,7 @@ pub(crate) fn parse_read(arguments: &[Bytes], is_xreadgroup: bool) -> Result<Rea
                     ));
                 }
                 let (streams, ids) = rest.split_at(rest.len() / 2);
-                check_relative_ids(ids, is_xreadgroup)?;
+                check_relative_ids(ids, command)?;
                 // Reject a group or consumer that is named STREAMS and is at or after `KEYWORD_SEARCH_START`. The command table
                 // would mistake that name for the keyword, and identify the wrong keys.
                 let is_streams = |word: &Bytes| word.eq_ignore_ascii_case(b"streams");
@@ -235,13 +244,13 @@ pub(crate) fn parse_read(arguments: &[Bytes], is_xreadgroup: bool) -> Result<Rea
 }
 
 /// Rejects `>` in XREAD, and `$` in XREADGROUP.
-fn check_relative_ids(ids: &[Bytes], is_xreadgroup: bool) -> Result<(), CommandError> {
-    if !is_xreadgroup && ids.iter().any(|id| *id == ">") {
+fn check_relative_ids(ids: &[Bytes], command: Id) -> Result<(), CommandError> {
+    if command != Id::Xreadgroup && ids.iter().any(|id| *id == ">") {
         return Err(CommandError::Fixed(
             "ERR The > ID can be specified only when calling XREADGROUP using the GROUP <group> <consumer> option.",
         ));
     }
-    if is_xreadgroup && ids.iter().any(|id| *id == "$") {
+    if command == Id::Xreadgroup && ids.iter().any(|id| *id == "$") {
         return Err(CommandError::Fixed(
             "ERR The $ ID is meaningless in the context of XREADGROUP: you want to read the history of this \
              consumer by specifying a proper ID, or use the > ID to get new messages. The $ ID would just return \
@@ -253,8 +262,7 @@ fn check_relative_ids(ids: &[Bytes], is_xreadgroup: bool) -> Result<(), CommandE
 
 /// `XREAD …`: reads the streams once. This function never blocks, even with BLOCK.
 pub(crate) async fn xread(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
-    let is_xreadgroup = false;
-    let query = parse_read(arguments, is_xreadgroup)?;
+    let query = parse_read(arguments, Id::Xread)?;
     let bytes_max = store.limits().connection_reply_bytes_max;
     let (mut found, mut bytes) = (Vec::new(), 0);
     for (key, after) in query.streams.iter().zip(query.ids) {
@@ -290,8 +298,7 @@ pub(crate) async fn resolve_relative_ids(
     store: &Store<'_>,
     mut arguments: Vec<Bytes>,
 ) -> Result<Vec<Bytes>, CommandError> {
-    let is_xreadgroup = false;
-    let query = parse_read(&arguments, is_xreadgroup)?;
+    let query = parse_read(&arguments, Id::Xread)?;
     let mut ids = Vec::new();
     for (index, (key, after)) in query.streams.iter().zip(query.ids).enumerate() {
         if *after == "$" || *after == "+" {
@@ -325,7 +332,7 @@ mod tests {
         ] {
             let arguments: Vec<Bytes> = line.split(' ').map(|word| Bytes::from(word.to_owned())).collect();
             let keys: Vec<Bytes> = Spec::find(&arguments[0]).unwrap().keys_of(&arguments).cloned().collect();
-            let streams = parse_read(&arguments, true).ok().map(|query| query.streams.to_vec());
+            let streams = parse_read(&arguments, Id::Xreadgroup).ok().map(|query| query.streams.to_vec());
             assert_eq!(streams, is_accepted.then_some(keys), "{line}");
         }
     }

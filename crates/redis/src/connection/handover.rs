@@ -44,16 +44,23 @@ struct Subscriber {
 #[derive(prost::Message)]
 struct Names(#[prost(bytes = "bytes", repeated, tag = "1")] Vec<Bytes>);
 
+/// How a request has ended.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum RequestStatus {
+    Succeeded,
+    Failed,
+}
+
 /// Whether a subscriber's request has changed its setting.
 pub(super) struct SettingOutcome {
     /// Counts from the first subscription command.
     index: u64,
-    has_succeeded: bool,
+    status: RequestStatus,
 }
 
 impl Display for SettingOutcome {
     fn fmt(&self, formatter: &mut Formatter<'_>) -> std::fmt::Result {
-        write!(formatter, "{}{}", if self.has_succeeded { '+' } else { '-' }, self.index)
+        write!(formatter, "{}{}", if self.status == RequestStatus::Succeeded { '+' } else { '-' }, self.index)
     }
 }
 
@@ -68,15 +75,14 @@ impl<IO: ClientIo> Connection<'_, IO> {
 
     /// Records the outcome of the next request, if it changes a setting of a subscriber. A sidecar cannot match a subscriber's
     /// replies with its requests, but must repeat the successful ones on the next node.
-    pub(super) fn record_setting(&mut self, spec: &Spec, arguments: &[Bytes], has_succeeded: bool) {
+    pub(super) fn record_setting(&mut self, spec: &Spec, arguments: &[Bytes], status: RequestStatus) {
         let Some(first) = self.session.subscriber_from else { return };
         let is_setting = changes_setting(spec.id, arguments.get(1).map_or(&[], |word| word));
         if is_setting
             && self.io.sidecar_version() >= FULL_HANDOVER_VERSION_MIN
             && self.setting_outcomes.len() < SETTING_OUTCOMES_MAX
         {
-            self.setting_outcomes
-                .push(SettingOutcome { index: self.replies.next_number() - first, has_succeeded });
+            self.setting_outcomes.push(SettingOutcome { index: self.replies.next_number() - first, status });
         }
     }
 

@@ -131,8 +131,7 @@ impl<IO> Drop for Connection<'_, IO> {
             self.session.subscriptions.clear(&self.server.broker, self.client);
         }
         if self.session.is_monitor {
-            let is_monitor = false;
-            self.server.monitors.set(self.client, is_monitor);
+            self.server.monitors.remove(self.client);
         }
     }
 }

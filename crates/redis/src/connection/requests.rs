@@ -6,6 +6,7 @@
 
 use super::Connection;
 use super::execute::plan::plan;
+use super::handover::RequestStatus;
 use super::input::InputState;
 use crate::broker::Subscription;
 use crate::broker::events::matches_command_events;
@@ -101,7 +102,7 @@ impl<IO: ClientIo> Connection<'_, IO> {
         };
         if let Err(error) = self.check_permitted(spec, &arguments) {
             self.server.metrics.resp(spec).reject();
-            self.record_setting(spec, &arguments, /* has_succeeded */ false);
+            self.record_setting(spec, &arguments, RequestStatus::Failed);
             match spec.id {
                 Id::Exec => self.abort_transaction(&error),
                 _ => self.reject(error.into()),
@@ -295,7 +296,8 @@ impl<IO: ClientIo> Connection<'_, IO> {
         let (started, spec) = (Instant::now(), command.spec);
         let reply = self.answer_locally(command);
         self.record_metrics(command, started, &reply);
-        self.record_setting(spec, &command.arguments, !reply.is_error());
+        let status = if reply.is_error() { RequestStatus::Failed } else { RequestStatus::Succeeded };
+        self.record_setting(spec, &command.arguments, status);
         if changes_subscriptions(spec.id) || spec.id == Id::Monitor {
             self.session.subscriptions.confirmed_from = command.number + 1;
         }

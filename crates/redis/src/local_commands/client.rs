@@ -1,6 +1,6 @@
 //! `CLIENT`: inspects and manages connections.
 
-use super::client_filter::ClientFilter;
+use super::client_filter::{ClientFilter, SkipMe};
 use super::tracking::{choose_caching, redirect, track, tracking_info};
 use crate::broker::ClientLister;
 use crate::catalogue::table::COMMANDS;
@@ -107,10 +107,10 @@ fn printable(text: &Bytes) -> Option<String> {
 }
 
 fn list(server: &Server, caller_id: u64, filter: &[Bytes], now_ms: u64) -> Result<Reply, CommandError> {
-    let (invalid_id_error, skip_me_default) = ("ERR Invalid client ID", false);
+    let invalid_id_error = "ERR Invalid client ID";
     let filter = ClientFilter::parse(filter, invalid_id_error)?;
     let mut clients = server.clients.all();
-    clients.retain(|client| filter.matches(client, caller_id, skip_me_default, now_ms));
+    clients.retain(|client| filter.matches(client, caller_id, SkipMe::No, now_ms));
     let line = |client: &Client| {
         if client.id == caller_id { client.info_line(now_ms, "client|list") } else { list_line(client, now_ms) }
     };
@@ -147,9 +147,9 @@ impl ClientLister for ServerClientLister {
         };
         let (now_ms, mut lines) = (server.store.now_ms(), String::new());
         // The caller is connected to another node, so use an ID that no connection has.
-        let (caller_id, skip_me_default) = (0, false);
+        let caller_id = 0;
         for client in
-            server.clients.all().iter().filter(|client| filter.matches(client, caller_id, skip_me_default, now_ms))
+            server.clients.all().iter().filter(|client| filter.matches(client, caller_id, SkipMe::No, now_ms))
         {
             if lines.len() >= LISTED_BYTES_MAX {
                 break;
@@ -201,9 +201,8 @@ fn unblock(server: &Server, id: &Bytes, reason: Unblock) -> Result<Reply, Comman
 
 /// Kills the connections that match the filter, and returns their number.
 fn kill_matching(server: &Server, caller_id: u64, filter: &ClientFilter, now_ms: u64) -> usize {
-    let skip_me_default = true;
     let mut clients = server.clients.all();
-    clients.retain(|client| filter.matches(client, caller_id, skip_me_default, now_ms));
+    clients.retain(|client| filter.matches(client, caller_id, SkipMe::Yes, now_ms));
     clients.iter().for_each(|client| client.kill());
     clients.len()
 }

@@ -18,6 +18,13 @@ pub(crate) struct ClientFilter {
     skip_me: Option<bool>,
 }
 
+/// A value of the option `SKIPME`: whether the calling connection is excluded.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum SkipMe {
+    Yes,
+    No,
+}
+
 impl ClientFilter {
     /// Parses `[ID id …] [TYPE type] [USER name] [ADDR address] [LADDR address] [MAXAGE seconds] [SKIPME YES|NO]`.
     ///
@@ -70,10 +77,10 @@ impl ClientFilter {
 
     /// Whether a connection matches. `caller_id` is the ID of the calling connection, and `skip_me_default` is the default for
     /// `SKIPME`.
-    pub(crate) fn matches(&self, client: &Client, caller_id: u64, skip_me_default: bool, now_ms: u64) -> bool {
+    pub(crate) fn matches(&self, client: &Client, caller_id: u64, skip_me_default: SkipMe, now_ms: u64) -> bool {
         let field_matches =
             |wanted: &Option<Bytes>, text: &str| wanted.as_ref().is_none_or(|wanted| wanted == text.as_bytes());
-        let skipped = client.id == caller_id && self.skip_me.unwrap_or(skip_me_default);
+        let skipped = client.id == caller_id && self.skip_me.unwrap_or(skip_me_default == SkipMe::Yes);
         let age_seconds = now_ms.saturating_sub(client.since_ms) / 1000;
         !skipped
             && self
@@ -132,7 +139,7 @@ mod tests {
         let (password, remote_address) = (b"", None);
         client.log_in(Acl::open(&settings).authenticate(b"app", password, remote_address).ok());
         // The defaults of `SKIPME` in `CLIENT LIST` and `CLIENT KILL`.
-        let (list_skips_me, kill_skips_me) = (false, true);
+        let (list_skips_me, kill_skips_me) = (SkipMe::No, SkipMe::Yes);
         for (line, included) in [
             ("", true),
             ("ID 1", true),

@@ -178,7 +178,7 @@ fn monitor(server: &Server, client: &Client, session: &mut Session) -> Result<Re
         return Err(CommandError::Unsupported { command: String::from("monitor"), reason });
     }
     session.is_monitor = true;
-    server.monitors.set(client, true);
+    server.monitors.add(client);
     Ok(Reply::OK)
 }
 
@@ -190,7 +190,7 @@ fn select(session: &mut Session, number: &Bytes) -> Result<Reply, CommandError> 
 fn reset(server: &Server, client: &Client, session: &mut Session) -> Reply {
     session.set_protocol(Protocol::Resp2, client);
     if session.is_monitor {
-        server.monitors.set(client, false);
+        server.monitors.remove(client);
     }
     session.subscriptions.clear(&server.broker, client);
     *session = Session::default();

@@ -25,11 +25,18 @@ pub(crate) struct Monitors {
 }
 
 impl Monitors {
-    /// Starts or stops showing commands to a connection.
-    pub(crate) fn set(&self, client: &Client, is_monitor: bool) {
+    /// Starts showing commands to a connection.
+    pub(crate) fn add(&self, client: &Client) {
         let mut mailboxes = self.mailboxes.write();
         mailboxes.retain(|mailbox| !Arc::ptr_eq(mailbox, &client.mailbox));
-        mailboxes.extend(is_monitor.then(|| client.mailbox.clone()));
+        mailboxes.push(client.mailbox.clone());
+        self.is_active.store(true, Relaxed);
+    }
+
+    /// Stops showing commands to a connection.
+    pub(crate) fn remove(&self, client: &Client) {
+        let mut mailboxes = self.mailboxes.write();
+        mailboxes.retain(|mailbox| !Arc::ptr_eq(mailbox, &client.mailbox));
         self.is_active.store(!mailboxes.is_empty(), Relaxed);
     }
 

@@ -29,17 +29,26 @@ use prost::Message;
 
 pub(super) const CORRUPT: CommandError = CommandError::Fixed("ERR the collection cannot be read");
 
+/// What happens to the source of a copy.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum CopyMode {
+    /// It remains.
+    Copy,
+    /// The caller deletes it afterwards.
+    Move,
+}
+
 /// Overwrites `key` with the collection at `source`, including its expiry time. `found` is the result of reading `source`. If
-/// `is_moved` is set and both keys are in the same hash slot, the pages are reused instead of copied.
+/// it is moved and both keys are in the same hash slot, the pages are reused instead of copied.
 pub(crate) async fn copy_to(
     (from, source): (&Store<'_>, &Bytes),
     found: &ReadResult,
     (to, key): (&Store<'_>, &Bytes),
-    is_moved: bool,
+    mode: CopyMode,
 ) -> Result<(), CommandError> {
     let Some(visible) = found.visible() else { return Ok(to.delete(key.clone()).await.map(drop)?) };
     let mut collection = Collection::from_read(from, source, visible.kind, found)?;
-    let reuses_pages = is_moved && slot(&collection.stored_key()) == slot(&to.stored_key(key));
+    let reuses_pages = mode == CopyMode::Move && slot(&collection.stored_key()) == slot(&to.stored_key(key));
     // `tree()` is `None` for the format of data level 1. `head.id` is 0 if the collection has only root pages.
     if visible.encoded_head().is_some() && (collection.head.id == 0 || reuses_pages) {
         (collection.store, collection.key) = (to, key);

@@ -237,8 +237,7 @@ impl<'a> SortedSet<'a> {
             Bounds::Lex { min, max } => {
                 let extremes = self.members_at(&[0, self.len().saturating_sub(1)]).await?;
                 let [(_, lowest_score), .., (_, highest_score)] = extremes[..] else { return Ok(0..0) };
-                let (first, end) =
-                    (min.key(lowest_score, /* is_end */ false), max.key(lowest_score, /* is_end */ true));
+                let (first, end) = (min.start_key(lowest_score), max.end_key(lowest_score));
                 // All members normally have the same score. If they do not, the tree cannot be searched by key.
                 if encode_score(lowest_score) < encode_score(highest_score) {
                     let start = self.count_lex_below(&first, lowest_score).await?;
@@ -267,13 +266,22 @@ pub(crate) enum LexBound {
 }
 
 impl LexBound {
-    /// Converts the bound to a tree key: the inclusive start of the range or, if `is_end` is set, its exclusive end.
-    fn key(&self, score: f64, is_end: bool) -> Bytes {
+    /// Returns the tree key at which a range with this lower bound starts, inclusively.
+    fn start_key(&self, score: f64) -> Bytes {
+        self.key(score, matches!(self, Self::Open(_)))
+    }
+
+    /// Returns the tree key at which a range with this upper bound ends, exclusively.
+    fn end_key(&self, score: f64) -> Bytes {
+        self.key(score, matches!(self, Self::Closed(_)))
+    }
+
+    /// Returns the tree key of the bound's name or, if `is_after` is set, the key that follows it.
+    fn key(&self, score: f64, is_after: bool) -> Bytes {
         match self {
             Self::Lowest => Bytes::new(),
             Self::Highest => score_key(u64::MAX, LOWEST_NAME),
             Self::Closed(name) | Self::Open(name) => {
-                let is_after = matches!(self, Self::Open(_)) != is_end;
                 let key = score_key(encode_score(score), name);
                 // The immediate successor of a name is that name followed by a zero byte.
                 if is_after { Bytes::from([&key[..], &[0]].concat()) } else { key }

@@ -13,14 +13,21 @@ pub(in crate::collections) const SMALL_PAGE_BYTES_MAX: usize = 2 << 10;
 /// child each, the tree would gain levels without bound.
 const CHILDREN_MIN: usize = 4;
 
+/// Whether a put adds an entry, or overwrites the entry at its index.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(in crate::collections) enum PutMode {
+    Insert,
+    Replace,
+}
+
 impl Node {
-    /// Inserts an entry at `index`, or overwrites the entry there if `replaces` is set. Returns the position of the item in
+    /// Inserts an entry at `index`, or overwrites the entry there. Returns the position of the item in
     /// this page that was added or grew. Changes nothing if a page is missing.
     pub(in crate::collections) fn put(
         &mut self,
         mut index: u64,
         entry: &Entry,
-        replaces: bool,
+        mode: PutMode,
         pages: &mut SuppliedPages,
     ) -> Result<usize, MissingPages> {
         let children = match &mut self.items {
@@ -28,7 +35,7 @@ impl Node {
             Items::Leaf(entries) => {
                 let (position, item) = (clamp_index(index, entries), LeafItem::new(entry.clone()));
                 self.bytes += item.size();
-                match entries.get_mut(position).filter(|_| replaces) {
+                match entries.get_mut(position).filter(|_| mode == PutMode::Replace) {
                     Some(existing) => self.bytes -= replace(existing, item).size(),
                     None => entries.insert(position, item),
                 }
@@ -46,7 +53,7 @@ impl Node {
         }
         let child = &mut children[position];
         let node = child.load(pages)?;
-        if let Some(large_key) = node.key_of_large_leaf().filter(|_| !replaces) {
+        if let Some(large_key) = node.key_of_large_leaf().filter(|_| mode == PutMode::Insert) {
             let is_before = index == 0;
             let (left, right) = if is_before { (&*entry.key, large_key) } else { (large_key, &*entry.key) };
             let mut new = Child::new(Self::leaf(vec![entry.clone()]), shortest_separator(left, right));
@@ -58,12 +65,12 @@ impl Node {
             children.insert(position, new);
             return Ok(position);
         }
-        let grown_position = node.put(index, entry, replaces, pages)?;
-        let is_small = !replaces && node.is_in_middle(grown_position);
+        let grown_position = node.put(index, entry, mode, pages)?;
+        let is_small = mode == PutMode::Insert && node.is_in_middle(grown_position);
         let siblings =
             node.split(Some(grown_position), if is_small { SMALL_PAGE_BYTES_MAX } else { PAGE_BYTES_MAX });
         let moved: u64 = siblings.iter().map(|sibling| sibling.page.count).sum();
-        (child.page.count, child.is_dirty) = (child.page.count + u64::from(!replaces) - moved, true);
+        (child.page.count, child.is_dirty) = (child.page.count + u64::from(mode == PutMode::Insert) - moved, true);
         for sibling in siblings {
             self.bytes += sibling.size();
             position += 1;

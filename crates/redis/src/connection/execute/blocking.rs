@@ -152,7 +152,7 @@ fn reply_with_data(reply: Result<Reply, CommandError>) -> Result<Option<Reply>, 
 fn check_options(spec: &Spec, arguments: &[Bytes]) -> Result<(), CommandError> {
     match spec.id {
         Id::Blmpop => MultiPop::parse(&arguments[2..], End::parse).map(drop),
-        Id::Bzmpop => MultiPop::parse(&arguments[2..], sorted_sets::parse_is_max).map(drop),
+        Id::Bzmpop => MultiPop::parse(&arguments[2..], sorted_sets::Extreme::parse).map(drop),
         Id::Blmove => End::parse(&arguments[3]).and_then(|_| End::parse(&arguments[4])).map(drop),
         _ => Ok(()),
     }
@@ -162,12 +162,12 @@ fn check_options(spec: &Spec, arguments: &[Bytes]) -> Result<(), CommandError> {
 async fn wait_for_entries(server: &Server, client: &Client, command: &mut Command) -> Result<Reply, CommandError> {
     check_level(&*server.store, command.spec, &command.arguments)?;
     let (in_group, scope) = (command.spec.id == Id::Xreadgroup, command.scope);
-    let timeout = streams::parse_read(&command.arguments, in_group)?.timeout;
+    let timeout = streams::parse_read(&command.arguments, command.spec.id)?.timeout;
     if !in_group {
         let store = Store::new(&*server.store, scope);
         command.arguments = streams::resolve_relative_ids(&store, command.arguments.clone()).await?;
     }
-    let wanted = streams::parse_read(&command.arguments, in_group)?;
+    let wanted = streams::parse_read(&command.arguments, command.spec.id)?;
     let awaited = wanted.streams.iter().zip(wanted.ids).map(|(key, id)| {
         let condition = match in_group {
             true => wanted.group.map_or_else(Bytes::new, |(name, _)| wait_condition::for_group(name)),

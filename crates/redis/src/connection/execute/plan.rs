@@ -15,10 +15,7 @@ use bytes::Bytes;
 /// Returns the execution plan for a command with these arguments. `spec` is the command's entry in the command table, which has
 /// its default plan. The caller must have checked the number of arguments.
 pub(in crate::connection) fn plan(spec: &Spec, arguments: &[Bytes]) -> Plan {
-    let has_block_option = || {
-        let in_group = spec.id == Id::Xreadgroup;
-        streams::parse_read(arguments, in_group).is_ok_and(|query| query.timeout.is_some())
-    };
+    let has_block_option = || streams::parse_read(arguments, spec.id).is_ok_and(|query| query.timeout.is_some());
     match spec.id {
         Id::Annulus if spec.access == Access::Read && !annulus::is_get(arguments) => Plan::Local,
         Id::Cluster if slot_keys::is_key_query(arguments) => Plan::PerKey,

@@ -67,6 +67,13 @@ pub struct CrossSlotExecutor {
 /// Objects by key: either the values that were read or those to be written.
 pub(super) type ObjectMap = HashMap<Bytes, Object>;
 
+/// Whether a local run of a program stores its writes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum RunMode {
+    Store,
+    DryRun,
+}
+
 /// The outcome of running a program.
 enum RunOutcome {
     /// Its writes have been stored.
@@ -95,8 +102,8 @@ impl CrossSlotExecutor {
         program.options.multi_slot = true;
         let program = Program::Commands(program);
         // For a transfer, the local run is only a dry run. The transfer's steps do the writing.
-        let stores_writes = transfer.is_none();
-        match (Box::pin(self.run_locally(program, keys, consistency, stores_writes)).await?, transfer) {
+        let mode = if transfer.is_none() { RunMode::Store } else { RunMode::DryRun };
+        match (Box::pin(self.run_locally(program, keys, consistency, mode)).await?, transfer) {
             (RunOutcome::Unstored(objects), Some(transfer)) => {
                 self.transfer(transfer, protocol, consistency, objects).await
             }
@@ -114,25 +121,24 @@ impl CrossSlotExecutor {
         consistency: Consistency,
     ) -> Result<ProgramResult, CommandError> {
         let program = Program::Transfer(transfer, RunOptions { multi_slot: true, ..options });
-        let stores_writes = true;
-        match Box::pin(self.run_locally(program, keys, consistency, stores_writes)).await? {
+        match Box::pin(self.run_locally(program, keys, consistency, RunMode::Store)).await? {
             RunOutcome::Stored(answer) => Ok(answer),
             RunOutcome::Unstored(_) => Err(CommandError::Contended),
         }
     }
 
-    /// Runs a program on this node, and stores its writes if `stores_writes` is set.
+    /// Runs a program on this node, and stores its writes unless it is a dry run.
     async fn run_locally(
         &self,
         program: Program,
         keys: Vec<Bytes>,
         consistency: Consistency,
-        stores_writes: bool,
+        mode: RunMode,
     ) -> Result<RunOutcome, CommandError> {
         let program = program.encode();
         let (mut read_set, mut keys_to_read, mut read_passes) = (Arc::new(ObjectMap::new()), keys, 1);
         let since_ms = self.store.now_ms();
-        let contended = if stores_writes { self.contended_slots(&keys_to_read) } else { BTreeSet::new() };
+        let contended = if mode == RunMode::Store { self.contended_slots(&keys_to_read) } else { BTreeSet::new() };
         let mut locks = self.acquire_locks(contended, since_ms).await;
         let request_timeout = self.store.limits().request_timeout;
         let (mut attempts, mut deadline) = (0, Instant::now() + request_timeout);
@@ -168,7 +174,7 @@ impl CrossSlotExecutor {
             match outcome {
                 ProgramOutcome::NeedsKeys(more) if Instant::now() < deadline => keys_to_read = more,
                 ProgramOutcome::NeedsKeys(_) => break,
-                ProgramOutcome::Done { writes, .. } if !stores_writes && !writes.is_empty() => {
+                ProgramOutcome::Done { writes, .. } if mode == RunMode::DryRun && !writes.is_empty() => {
                     return Ok(RunOutcome::Unstored(std::mem::take(objects)));
                 }
                 ProgramOutcome::Done { reply, writes } => {
