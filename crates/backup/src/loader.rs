@@ -14,7 +14,7 @@ use crate::undo::{Undo, WriteModes};
 use crate::{Error, Location};
 use annulus_redis::database::Database;
 use annulus_redis::dataset::{self, Key, PutError};
-use annulus_redis::rdb::{self, File, Item, Value};
+use annulus_redis::rdb::{self, File, IfExists, Item, Value};
 use annulus_redis::store::KeyValue;
 use bytes::Bytes;
 use dynamo::token::SLOTS;
@@ -136,7 +136,7 @@ impl Loader {
             }
             let current = current_object(&*self.store, &item).await?;
             let version = dataset::version_of(&current, self.now_ms);
-            Ok((item.database, effect((&item, None), &current, self.only_missing, self.now_ms), version))
+            Ok((item.database, effect((&item, None), &current, self.if_exists(), self.now_ms), version))
         });
         let mut effects = effects.buffered(REQUESTS_MAX);
         while let Some((database, effect, version)) = effects.try_next().await? {
@@ -224,9 +224,12 @@ impl Loader {
         Ok(())
     }
 
+    fn if_exists(&self) -> IfExists {
+        if self.only_missing { IfExists::Keep } else { IfExists::Replace }
+    }
+
     async fn put_libraries(&self, libraries: &[Bytes]) -> Result<(), Error> {
-        let replace = !self.only_missing;
-        let put = || async { Ok(dataset::put_libraries(&*self.store, libraries, replace).await?) };
+        let put = || async { Ok(dataset::put_libraries(&*self.store, libraries, self.if_exists()).await?) };
         for description in
             with_retries(put).await?.unwrap_or_else(|why| vec![format!("function libraries: {why}")])
         {
@@ -383,7 +386,7 @@ async fn put_unless_changed(
         return Ok(());
     }
     let current = current_object(store, item).await.map_err(|error| PutError::Refused(error.to_string()))?;
-    if effect((item, None), &current, /* only_missing */ false, store.now_ms()) == Effect::Equal {
+    if effect((item, None), &current, IfExists::Replace, store.now_ms()) == Effect::Equal {
         return Ok(());
     }
     Err(PutError::Refused(CHANGED.to_owned()))

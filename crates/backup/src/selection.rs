@@ -7,7 +7,7 @@ use crate::source::RestoreOptions;
 use annulus_redis::collections::referenced_collections;
 use annulus_redis::database::Database;
 use annulus_redis::dataset::{self, ItemConverter, is_large_bit_array};
-use annulus_redis::rdb::{self, Item};
+use annulus_redis::rdb::{self, IfExists, Item};
 use annulus_redis::store::KeyValue;
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
@@ -180,13 +180,13 @@ pub(crate) async fn current_object(store: &dyn KeyValue, item: &Item) -> Result<
 pub(crate) fn effect(
     (item, original): (&Item, Option<&Object>),
     current: &Object,
-    only_missing: bool,
+    if_exists: IfExists,
     now_ms: u64,
 ) -> Effect {
     if !current.exists_at(now_ms) {
         return Effect::Create;
     }
-    if only_missing {
+    if if_exists == IfExists::Keep {
         return Effect::Keep;
     }
     let is_equal = if current.siblings_to_copy(now_ms).is_some() {
@@ -212,10 +212,10 @@ pub(crate) fn effect(
 }
 
 /// Like [`effect`], for a key with these [siblings](Object::siblings_to_copy).
-pub(crate) fn effect_of_siblings(values: &[Value], current: &Object, only_missing: bool, now_ms: u64) -> Effect {
+pub(crate) fn effect_of_siblings(values: &[Value], current: &Object, if_exists: IfExists, now_ms: u64) -> Effect {
     match current.exists_at(now_ms) {
         false => Effect::Create,
-        true if only_missing => Effect::Keep,
+        true if if_exists == IfExists::Keep => Effect::Keep,
         true if dataset::has_siblings(current, values, now_ms) => Effect::Equal,
         true => Effect::Replace,
     }

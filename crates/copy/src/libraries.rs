@@ -3,6 +3,7 @@
 use super::link::{Link, Reply, SourceError};
 use super::source::Source;
 use annulus_redis::dataset;
+use annulus_redis::rdb::IfExists;
 use annulus_redis::rdb::restore_libraries;
 use annulus_redis::store::KeyValue;
 use bytes::Bytes;
@@ -62,9 +63,9 @@ impl Libraries {
 
     async fn write(&mut self, store: &dyn KeyValue) -> Result<(), String> {
         if self.is_write_pending {
-            let (codes, replace) = (Vec::from_iter(self.read.iter().flatten().cloned()), true);
+            let codes = Vec::from_iter(self.read.iter().flatten().cloned());
             dataset::remove_libraries(store).await?;
-            let rejected = dataset::put_libraries(store, &codes, replace).await;
+            let rejected = dataset::put_libraries(store, &codes, IfExists::Replace).await;
             replace_and_log(&mut self.rejected, rejected.map_err(|error| error.to_string())?);
         }
         (self.is_write_pending, self.synchronized_at) = (false, Some(Instant::now()));

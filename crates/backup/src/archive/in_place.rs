@@ -25,6 +25,7 @@ use crate::skipped::Skipped;
 use crate::source::RestoreOptions;
 use crate::undo::{Undo, WriteModes};
 use annulus_redis::dataset;
+use annulus_redis::rdb::IfExists;
 use annulus_redis::store::KeyValue;
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
@@ -262,10 +263,10 @@ impl<'a> InPlaceRestore<'a> {
             return without_reading(Effect::Keep);
         }
         let current = current_object(self.store, item).await?;
-        let only_missing = self.options.only_missing || is_reached;
+        let if_exists = if self.options.only_missing || is_reached { IfExists::Keep } else { IfExists::Replace };
         let effect = match &key.siblings {
-            Some(values) => effect_of_siblings(values, &current, only_missing, now_ms),
-            None => effect((item, Some(&key.object)), &current, only_missing, now_ms),
+            Some(values) => effect_of_siblings(values, &current, if_exists, now_ms),
+            None => effect((item, Some(&key.object)), &current, if_exists, now_ms),
         };
         let version = dataset::version_of(&current, now_ms);
         let timestamp = current.max_timestamp().map_or(0, |timestamp| timestamp.0);

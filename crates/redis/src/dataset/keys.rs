@@ -12,7 +12,7 @@ use crate::database::Database;
 use crate::keyspace::{ReadResult, Scope, Store};
 use crate::protocol::error::{CommandError, excerpt};
 use crate::protocol::unsupported::NEEDS_LEVEL_6;
-use crate::rdb::{Item, restore_command};
+use crate::rdb::{IfExists, Item, restore_command};
 use crate::scripting::functions::{Functions, already_exists};
 use crate::scripting::libraries::parse_name;
 use crate::siblings::object_of;
@@ -168,11 +168,13 @@ pub async fn put(store: &dyn KeyValue, item: &Item) -> Result<(), PutError> {
         store.overwrite(key.clone(), string.clone(), expires_at_ms).await?;
         return Ok(());
     }
-    let (parts, replace) = (split(value), true);
+    let parts = split(value);
     if !parts.rest.is_empty() {
-        return put_in_parts(store, database, item, parts, replace, None).await.map(drop);
+        return put_in_parts(store, database, item, parts, IfExists::Replace, None).await.map(drop);
     }
-    execute(store, database, key, vec![restore_command(key, &parts.first, expires_at_ms, replace)]).await.map(drop)
+    execute(store, database, key, vec![restore_command(key, &parts.first, expires_at_ms, IfExists::Replace)])
+        .await
+        .map(drop)
 }
 
 /// Returns a number that changes with each client's write of a key, or `None` if the key does not exist.
@@ -187,16 +189,16 @@ pub fn version_of(object: &Object, now_ms: u64) -> Option<u64> {
 /// Returns a [`PutError`] if the write failed.
 pub async fn put_if_unchanged(store: &dyn KeyValue, item: &Item, version: u64) -> Result<bool, PutError> {
     let (database, value) = check_storable(store, item)?;
-    let (key, replace) = (&item.key, true);
+    let key = &item.key;
     let commands = match value {
         Value::String(string) if !needs_chunks(store, string) => {
             vec![vec![argument("SET"), key.clone(), string.clone()], expiry_command(key, item.expires_at_ms)]
         }
         value => match split(value) {
             parts if parts.rest.is_empty() => {
-                vec![restore_command(key, &parts.first, item.expires_at_ms, replace)]
+                vec![restore_command(key, &parts.first, item.expires_at_ms, IfExists::Replace)]
             }
-            parts => return put_in_parts(store, database, item, parts, replace, Some(version)).await,
+            parts => return put_in_parts(store, database, item, parts, IfExists::Replace, Some(version)).await,
         },
     };
     Ok(execute_if(store, database, key, commands, Some(version)).await?.is_some())
@@ -225,11 +227,11 @@ pub async fn put_if_absent(store: &dyn KeyValue, item: &Item) -> Result<bool, Pu
             outcome => Ok(matches!(outcome, Outcome::Replaced { done: true, .. })),
         };
     }
-    let (parts, replace) = (split(value), false);
+    let parts = split(value);
     if !parts.rest.is_empty() {
-        return put_in_parts(store, database, item, parts, replace, None).await;
+        return put_in_parts(store, database, item, parts, IfExists::Keep, None).await;
     }
-    let restore = vec![restore_command(key, &parts.first, item.expires_at_ms, replace)];
+    let restore = vec![restore_command(key, &parts.first, item.expires_at_ms, IfExists::Keep)];
     match execute(store, database, key, restore).await {
         Err(PutError::Refused(reason)) if reason.starts_with("BUSYKEY") => Ok(false),
         written => written.map(|_| true),
@@ -259,14 +261,18 @@ async fn put_in_parts(
     database: Database,
     item: &Item,
     parts: Split,
-    replace: bool,
+    if_exists: IfExists,
     version: Option<u64>,
 ) -> Result<bool, PutError> {
     let (key, temporary) = (&item.key, temporary_key(store, slot(&database.stored_key(&item.key))));
     let delete = |key: &Bytes| vec![argument("DEL"), key.clone()];
     let rename = vec![
         expiry_command(&temporary, item.expires_at_ms),
-        vec![argument(if replace { "RENAME" } else { "RENAMENX" }), temporary.clone(), key.clone()],
+        vec![
+            argument(if if_exists == IfExists::Replace { "RENAME" } else { "RENAMENX" }),
+            temporary.clone(),
+            key.clone(),
+        ],
         delete(&temporary),
     ];
     let written = async {
@@ -288,7 +294,9 @@ async fn put_in_parts(
         }
     }
     match has_expired(item, store.now_ms()) {
-        true if replace => Ok(execute_if(store, database, key, vec![delete(key)], version).await?.is_some()),
+        true if if_exists == IfExists::Replace => {
+            Ok(execute_if(store, database, key, vec![delete(key)], version).await?.is_some())
+        }
         true => Ok(true),
         false => Err(error),
     }
@@ -328,8 +336,9 @@ async fn write_parts(
     Split { first, rest }: Split,
 ) -> Result<(), PutError> {
     let renew = || vec![argument("EXPIRE"), key.clone(), argument(TEMPORARY_KEY_TTL_SECONDS)];
-    let (expires_at_ms, replace) = (None, true);
-    execute(store, database, key, vec![restore_command(key, &first, expires_at_ms, replace), renew()]).await?;
+    let expires_at_ms = None;
+    execute(store, database, key, vec![restore_command(key, &first, expires_at_ms, IfExists::Replace), renew()])
+        .await?;
     let mut remaining: Vec<Part> = rest.into_iter().rev().collect();
     while let Some(part) = remaining.pop() {
         // If the earlier parts are gone, this one creates a new key.
@@ -450,25 +459,24 @@ fn refused(error: &impl ToString) -> PutError {
     }
 }
 
-/// Loads function libraries from their source code. Unless `replace` is set, libraries of the same name are kept. Returns the name
-/// and the reason for each library that was rejected.
+/// Loads function libraries from their source code. Returns the name and the reason for each library that was rejected.
 ///
 /// # Errors
 /// Returns the store's [`RequestError`]. Some libraries may already have been loaded.
 pub async fn put_libraries(
     store: &dyn KeyValue,
     codes: &[Bytes],
-    replace: bool,
+    if_exists: IfExists,
 ) -> Result<Vec<String>, RequestError> {
     let (functions, mut errors) = (Functions::default(), Vec::new());
     // First try to replace the libraries all at once. Loading them one by one, which is the fallback, can report a name conflict if a
     // function has moved from one library to another.
-    if replace && functions.put(store, codes).await.is_ok() {
+    if if_exists == IfExists::Replace && functions.put(store, codes).await.is_ok() {
         return Ok(errors);
     }
     for code in codes {
         let (name, client_command) = (parse_name(code).unwrap_or_else(|_| excerpt(Some(code))), None);
-        match functions.load(store, code, replace, client_command).await {
+        match functions.load(store, code, if_exists == IfExists::Replace, client_command).await {
             Ok(_) => {}
             Err(CommandError::Request(error)) => return Err(error),
             Err(error) if error == already_exists(&name) => {}

@@ -73,14 +73,23 @@ pub fn convert(
     Ok(ConversionStats { libraries: file.libraries().len(), warning: file.warning(), ..stats })
 }
 
-/// Builds the RESTORE command that writes a value to Annulus. It overwrites an existing key only if `replace` is set.
+/// What a restore does with an existing key or library of the same name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum IfExists {
+    /// The restored one overwrites it.
+    Replace,
+    /// It stays unchanged.
+    Keep,
+}
+
+/// Builds the RESTORE command that writes a value to Annulus.
 pub(crate) fn restore_command(
     key: &Bytes,
     value: &Value,
     expires_at_ms: Option<u64>,
-    replace: bool,
+    if_exists: IfExists,
 ) -> Vec<Bytes> {
-    restore_payload(key, dump_with_counters(value), expires_at_ms, replace)
+    restore_payload(key, dump_with_counters(value), expires_at_ms, if_exists == IfExists::Replace)
 }
 
 fn restore_payload(key: &Bytes, payload: Bytes, expires_at_ms: Option<u64>, replace: bool) -> Vec<Bytes> {

@@ -26,7 +26,7 @@ pub use crate::glob::matches;
 pub use crate::types::entry_id::EntryId;
 pub use crate::types::value::{Consumer, Entry, Field, Group, Pending, Stream, Value};
 pub(crate) use convert::restore_command;
-pub use convert::{ConversionStats, convert};
+pub use convert::{ConversionStats, IfExists, convert};
 pub use file::{File, Item, verify};
 pub(crate) use libraries::dump_libraries;
 pub use libraries::restore_libraries;

@@ -64,7 +64,7 @@ fn counters_of_a_stream_are_kept_except_in_commands_for_any_redis() {
     let Some(Value::Stream(mut stream)) = values_of_every_type().pop() else { panic!("expected a stream") };
     (stream.added, stream.max_deleted, stream.groups[0].read) = (900, id(5, 1), 0);
     let (key, value, mut piece) = (Bytes::from("key"), Value::Stream(stream), Piece::default());
-    assert_eq!(restore(&restore_command(&key, &value, None, false)[3]).unwrap(), value);
+    assert_eq!(restore(&restore_command(&key, &value, None, IfExists::Keep)[3]).unwrap(), value);
     piece.push(0, &key, &value, None);
     let (file, mut commands) = (file_of("REDIS0009", &[&piece.into_bytes()]), Vec::new());
     assert_eq!(read_items(&file, 0).unwrap()[0].value.as_ref(), Ok(&value));
