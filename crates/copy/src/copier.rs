@@ -18,7 +18,7 @@ use super::libraries::Libraries;
 use super::link::SourceError;
 use super::skipped_keys::SkippedKeys;
 use super::source::{Cursor, Source};
-use super::target::{self, SyncOutcome};
+use super::target::{self, SyncOutcome, WriteMode};
 use super::values::SourceValue;
 use annulus_backup::Progress;
 use annulus_redis::dataset::{self, Key};
@@ -265,7 +265,7 @@ impl Copier {
             self.mismatches.remove(key);
         }
         let busy = !changed.is_empty();
-        self.copy(source, changed, /* compare */ false).await?;
+        self.copy(source, changed, WriteMode::Overwrite).await?;
         Ok((busy, is_drained))
     }
 
@@ -278,7 +278,7 @@ impl Copier {
             copied.into_iter().partition(|key| self.is_throttled(key, now));
         throttled.into_iter().for_each(|key| self.unverified.add(key, now));
         let busy = !copied.is_empty();
-        self.copy(source, copied, /* compare */ true).await?;
+        self.copy(source, copied, WriteMode::Compare).await?;
         Ok(busy)
     }
 
@@ -325,8 +325,10 @@ impl Copier {
                     }
                     Some(keys) => {
                         self.scanned_keys += keys.len() as u64;
+                        let mode =
+                            if comparison_reason.is_some() { WriteMode::Compare } else { WriteMode::Overwrite };
                         for keys in keys.chunks(source.batch_size()) {
-                            self.copy(source, keys.to_vec(), comparison_reason.is_some()).await?;
+                            self.copy(source, keys.to_vec(), mode).await?;
                         }
                     }
                 }
@@ -347,8 +349,8 @@ impl Copier {
         Ok(true)
     }
 
-    /// Synchronizes `keys`. With `compare`, keys that already match are not written. Keys that fail are queued again.
-    async fn copy(&mut self, source: &mut Source, mut keys: Vec<Key>, compare: bool) -> Result<(), SourceError> {
+    /// Synchronizes `keys`. Keys that fail are queued again.
+    async fn copy(&mut self, source: &mut Source, mut keys: Vec<Key>, mode: WriteMode) -> Result<(), SourceError> {
         keys.retain(|key| key.database != 0 || key.name != CUTOVER_KEY);
         while !keys.is_empty() {
             // A read has a size limit, and returns the keys that did not fit as `unread`.
@@ -361,7 +363,7 @@ impl Copier {
                 ));
             }
             self.queue(batch.redirected.into_iter().map(|(key, _)| key));
-            self.write(batch.found, compare).await;
+            self.write(batch.found, mode).await;
         }
         Ok(())
     }
@@ -373,11 +375,11 @@ impl Copier {
         keys.into_iter().for_each(|key| changes.add(key, now));
     }
 
-    async fn write(&mut self, values: Vec<(Key, SourceValue)>, compare: bool) {
+    async fn write(&mut self, values: Vec<(Key, SourceValue)>, mode: WriteMode) {
         let is_initial_load = matches!(self.pass, Some(Pass::Source { comparison_reason: None, .. }));
         let limit = |(key, value): (Key, _)| self.limit_mismatches(&key, value).map(|value| (key, value));
         let values = values.into_iter().filter_map(limit).collect();
-        for (key, outcome) in target::write(&self.store, values, compare).await {
+        for (key, outcome) in target::write(&self.store, values, mode).await {
             match outcome {
                 SyncOutcome::Equal => {
                     self.skipped.remove(&key);
@@ -392,7 +394,7 @@ impl Copier {
                         self.throttled.insert(key.clone(), now + duration * THROTTLE_FACTOR);
                     }
                     if !is_initial_load {
-                        self.verify_later(key, compare);
+                        self.verify_later(key, mode == WriteMode::Compare);
                     }
                 }
                 SyncOutcome::Refused(why) => self.skipped.insert(key, &why),

@@ -35,16 +35,27 @@ pub enum SyncOutcome {
     Failed(String),
 }
 
-/// Writes the source's values to the cluster. With `compare`, every key is read first, and is not written if it already matches.
+/// Whether keys are compared before they are written.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WriteMode {
+    /// Only large collections and keys to delete are read first.
+    Overwrite,
+    /// Every key is read first, and is not written if it already matches.
+    Compare,
+}
+
+/// Writes the source's values to the cluster.
 pub async fn write(
     store: &Arc<dyn KeyValue>,
     incoming: Vec<(Key, SourceValue)>,
-    compare: bool,
+    mode: WriteMode,
 ) -> Vec<(Key, SyncOutcome)> {
     let started = Instant::now();
     // Read a large collection before writing it, so that only the differences are written.
     let needs_read = |incoming: &SourceValue| match incoming {
-        SourceValue::Value { value, .. } => compare || value.element_count() >= LARGE_ELEMENTS_MIN,
+        SourceValue::Value { value, .. } => {
+            mode == WriteMode::Compare || value.element_count() >= LARGE_ELEMENTS_MIN
+        }
         // The source's value is missing or unsupported, so the key will be deleted. Reading avoids a tombstone for an absent key.
         _ => true,
     };

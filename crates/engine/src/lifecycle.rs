@@ -12,6 +12,15 @@ use std::sync::{Arc, OnceLock};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
+/// What the next start must do after a failure.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Recovery {
+    /// Open the store as usual.
+    Reopen,
+    /// Verify all tables, because one may be corrupt.
+    VerifyTables,
+}
+
 /// The kind of a background thread.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ThreadKind {
@@ -55,11 +64,11 @@ impl Lifecycle {
             Ok(Ok(())) => {}
             // An error after `close` is expected, because closing aborts long compactions.
             Ok(Err(_)) if lifecycle.closed_at.get().is_some() => {}
-            Ok(Err(error)) => lifecycle.fail(&format!("background work failed: {error}"), is_corruption(&error)),
-            Err(_) => {
-                let may_be_corrupt = true;
-                lifecycle.fail("background work panicked", may_be_corrupt);
+            Ok(Err(error)) => {
+                let recovery = if is_corruption(&error) { Recovery::VerifyTables } else { Recovery::Reopen };
+                lifecycle.fail(&format!("background work failed: {error}"), recovery);
             }
+            Err(_) => lifecycle.fail("background work panicked", Recovery::VerifyTables),
         };
         let name = match kind {
             ThreadKind::Maintenance => "storage-flush",
@@ -71,11 +80,11 @@ impl Lifecycle {
         Ok(())
     }
 
-    /// Marks the store as broken. If `may_be_corrupt` is set, the next start verifies all tables.
-    pub(super) fn fail(&self, reason: &str, may_be_corrupt: bool) {
+    /// Marks the store as broken.
+    pub(super) fn fail(&self, reason: &str, recovery: Recovery) {
         if self.set_broken() {
             tracing::error!("the storage engine must be reopened: {reason}");
-            if may_be_corrupt {
+            if recovery == Recovery::VerifyTables {
                 corruption::write_marker(&self.directory, reason);
             }
         }

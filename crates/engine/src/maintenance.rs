@@ -10,6 +10,7 @@ use crate::compaction::Compactions;
 use crate::engine::Keyspace;
 use crate::headroom::{HEADROOM_BYTES, free_bytes};
 use crate::inspection;
+use crate::lifecycle::Recovery;
 use crate::needed_journal::NeededJournal;
 use crate::store::{Store, accepts_flush};
 use crate::tree::Tree;
@@ -129,15 +130,15 @@ impl Maintenance {
         if let Err(error) = store.database.persist(PersistMode::Buffer) {
             let reason = format!("background work failed with {free_bytes} bytes free on the disk: {error}");
             // If the disk is not nearly full, the cause may be a corrupt table.
-            let may_be_corrupt = free_bytes >= 2 * HEADROOM_BYTES;
-            store.lifecycle.fail(&reason, may_be_corrupt);
+            let recovery =
+                if free_bytes >= 2 * HEADROOM_BYTES { Recovery::VerifyTables } else { Recovery::Reopen };
+            store.lifecycle.fail(&reason, recovery);
             return Ok(());
         }
         match self.read_only_below_bytes {
             Some(needed_bytes) if free_bytes >= needed_bytes + REOPEN_MARGIN_BYTES => {
                 // Marking the store as broken makes the node reopen it, this time for writing.
-                let may_be_corrupt = false;
-                store.lifecycle.fail("disk space is available again", may_be_corrupt)
+                store.lifecycle.fail("disk space is available again", Recovery::Reopen)
             }
             Some(_) => {}
             None => {

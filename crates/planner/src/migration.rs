@@ -11,7 +11,7 @@ pub(super) use order::{cause, ordinal_to_drain, tries_temporary_node};
 
 use super::deleted_claims::condition_to_await;
 use super::hand_off::{self, Room};
-use super::replace::{is_leaving, replacement};
+use super::replace::{ReplacementKind, is_leaving, replacement};
 use super::spread::{self, Crowded, Places, Spread};
 use super::{
     Action, Desired, Migration, Observed, Pod, Reason, Volume, VolumeCheck, Workload, capacity, displaced, rollout,
@@ -92,7 +92,7 @@ pub(super) fn replace_empty(desired: &Desired, observed: &Observed, ring: &Ring)
             observed.volume(pod.ordinal)?,
             pod,
             RETRY_CAUSE.to_owned(),
-            /* is_planned */ true,
+            ReplacementKind::Planned,
         ));
     }
     let Migration { outdated, is_template_outdated, check, .. } = &observed.migration;
@@ -108,7 +108,7 @@ pub(super) fn replace_empty(desired: &Desired, observed: &Observed, ring: &Ring)
         };
         let is_empty =
             ring.members.iter().all(is_elsewhere) && pod.serving().is_none_or(|node| node.status.hints == 0);
-        is_empty.then(|| replacement(volume, pod, why, /* is_planned */ true))
+        is_empty.then(|| replacement(volume, pod, why, ReplacementKind::Planned))
     })
 }
 
@@ -190,7 +190,7 @@ fn replace(desired: &Desired, observed: &Observed, volume: &Volume, pod: &Pod) -
     if let Some(Room::Lacking(lack)) = room(desired, observed) {
         why = format!("{why}. The node is rebuilt without a hand-off, because {lack}");
     }
-    replacement(volume, pod, why, /* is_planned */ true)
+    replacement(volume, pod, why, ReplacementKind::Planned)
 }
 
 /// Returns `action` if the check has passed. Otherwise starts the check, or reports its state.

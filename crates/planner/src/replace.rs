@@ -92,17 +92,26 @@ fn members_on_volume<'a>(ring: &'a Ring, pod: &'a Pod) -> impl Iterator<Item = &
 
 /// Returns the action that deletes a lost volume and its pod, so that both are recreated.
 pub(super) fn replace_volume(volume: &Volume, pod: &Pod, why: String) -> Action {
-    replacement(volume, pod, why, /* is_planned */ false)
+    replacement(volume, pod, why, ReplacementKind::Repair)
 }
 
-pub(super) fn replacement(volume: &Volume, pod: &Pod, why: String, is_planned: bool) -> Action {
+/// Why a volume is replaced.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum ReplacementKind {
+    /// It is intact, and only no longer matches the spec.
+    Planned,
+    /// It is lost.
+    Repair,
+}
+
+pub(super) fn replacement(volume: &Volume, pod: &Pod, why: String, kind: ReplacementKind) -> Action {
     Action::ReplaceVolume {
         volume: volume.name.clone(),
         volume_uid: volume.uid.clone(),
         pod: pod.name.clone(),
         pod_uid: pod.uid.clone(),
         why,
-        is_planned,
+        is_planned: kind == ReplacementKind::Planned,
     }
 }
 

@@ -3,7 +3,8 @@
 
 use super::resources::job_resources;
 use super::stateful_set::{
-    CREDENTIALS_DIRECTORY, base_container, container_port, credentials_volume, env_from_field, mount, pod_spec,
+    CREDENTIALS_DIRECTORY, base_container, container_port, credentials_volume, env_from_field, pod_spec,
+    read_only_mount, writable_mount,
 };
 use super::{
     CLUSTER_UID_LABEL, Defaults, PEER_PORT, guest_secret_name, is_awaiting_restore, node_address, selector,
@@ -178,12 +179,11 @@ pub(super) fn guest_pod(
     let mut mounts = template.volume_mounts.clone();
     // Keep only the mounts of the template's own volumes. A guest lacks a node's built-in volumes, such as the data volume.
     mounts.retain(|mount| template.volumes.iter().any(|volume| volume.name == mount.name));
-    let (read_only, writable) = (true, false);
-    mounts.push(mount("tls", CREDENTIALS_DIRECTORY, read_only));
+    mounts.push(read_only_mount("tls", CREDENTIALS_DIRECTORY));
     let mut volumes = template.volumes.clone();
     volumes.push(credentials_volume(guest_secret_name(&cluster.name_any())));
     if let Some(claim) = &location.claim {
-        mounts.push(mount(CLAIM_VOLUME, CLAIM_DIRECTORY, writable));
+        mounts.push(writable_mount(CLAIM_VOLUME, CLAIM_DIRECTORY));
         volumes.push(Volume {
             name: CLAIM_VOLUME.to_owned(),
             persistent_volume_claim: Some(PersistentVolumeClaimVolumeSource {
@@ -196,7 +196,7 @@ pub(super) fn guest_pod(
     let mut variables = variables(cluster, task);
     if task.has_temporary_files() && template.env.iter().all(|variable| variable.name != TEMPORARY_DIRECTORY_ENV) {
         let ((name, path), empty_dir) = (TEMPORARY_VOLUME, Some(EmptyDirVolumeSource::default()));
-        mounts.push(mount(name, path, writable));
+        mounts.push(writable_mount(name, path));
         volumes.push(Volume { name: name.to_owned(), empty_dir, ..Volume::default() });
         variables.push(variable(TEMPORARY_DIRECTORY_ENV, path));
     }

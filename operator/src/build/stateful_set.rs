@@ -302,16 +302,15 @@ fn node_container(cluster: &KeyValueCluster, defaults: &Defaults, template: &Pod
         value: Some((grace_period(template) / 4).min(STOP_DELAY_SECONDS_MAX).to_string()),
         ..EnvVar::default()
     });
-    let (read_only, writable) = (true, false);
     let mut mounts = template.volume_mounts.clone();
     mounts.extend([
-        mount("data", "/data", writable),
-        mount("ring", RING_DIRECTORY, read_only),
-        mount("tls", CREDENTIALS_DIRECTORY, read_only),
-        mount("users", USERS_DIRECTORY, read_only),
+        writable_mount("data", "/data"),
+        read_only_mount("ring", RING_DIRECTORY),
+        read_only_mount("tls", CREDENTIALS_DIRECTORY),
+        read_only_mount("users", USERS_DIRECTORY),
     ]);
     if client_certificate_secret(cluster).is_some() {
-        mounts.push(mount("client-tls", CLIENT_CERTIFICATE_DIRECTORY, read_only));
+        mounts.push(read_only_mount("client-tls", CLIENT_CERTIFICATE_DIRECTORY));
     }
     Container {
         args: Some(node_arguments(cluster)),
@@ -359,13 +358,12 @@ pub(super) fn container_port((name, number): (&str, i32)) -> ContainerPort {
     }
 }
 
-pub(super) fn mount(name: &str, path: &str, read_only: bool) -> VolumeMount {
-    VolumeMount {
-        name: name.to_owned(),
-        mount_path: path.to_owned(),
-        read_only: read_only.then_some(true),
-        ..VolumeMount::default()
-    }
+pub(super) fn writable_mount(name: &str, path: &str) -> VolumeMount {
+    VolumeMount { name: name.to_owned(), mount_path: path.to_owned(), ..VolumeMount::default() }
+}
+
+pub(super) fn read_only_mount(name: &str, path: &str) -> VolumeMount {
+    VolumeMount { read_only: Some(true), ..writable_mount(name, path) }
 }
 
 fn node_arguments(cluster: &KeyValueCluster) -> Vec<String> {

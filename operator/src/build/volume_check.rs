@@ -3,7 +3,7 @@
 use super::claim_template::claim_template;
 use super::guest::GUEST_OF_LABEL;
 use super::resources::job_resources;
-use super::stateful_set::mount;
+use super::stateful_set::writable_mount;
 use super::{CLUSTER_UID_LABEL, HOST_LABEL, hex, metadata, selector};
 use crate::crd::{KeyValueCluster, KeyValueClusterSpec};
 use annulus_planner::Crowded;
@@ -126,7 +126,7 @@ pub fn volume_check(
         let claim = Some(PersistentVolumeClaimTemplate { metadata: None, spec });
         let ephemeral = Some(EphemeralVolumeSource { volume_claim_template: claim });
         volumes = Some(vec![Volume { name: "data".to_owned(), ephemeral, ..Volume::default() }]);
-        container.volume_mounts = Some(vec![mount("data", "/data", false)]);
+        container.volume_mounts = Some(vec![writable_mount("data", "/data")]);
         container.working_dir = Some("/data".to_owned());
         container.env = Some(check_variables(&pod, free_bytes));
     }

@@ -160,7 +160,7 @@ impl Archive {
     /// or the newest segment.
     async fn flushes(&self, window: &Span, first: &Segment, next: &Segment) -> Result<(Vec<Flush>, bool), Error> {
         let mut after = self.segment(*window.numbers.end()).await?;
-        let mut flushes = flushes_between(&after, next, /* ends_window */ true);
+        let mut flushes = flushes_between(&after, next, PointPosition::Last);
         for _ in 0..FLUSHES_MAX {
             if after.flushed_until == first.flushed_until {
                 break;
@@ -168,15 +168,22 @@ impl Archive {
             let differs = |segment: &Segment| segment.flushed_until != after.flushed_until;
             let before = self.last_where(first.number..=after.number, differs).await?;
             let before = before.unwrap_or_else(|| first.clone());
-            flushes.extend(flushes_between(&before, &after, /* ends_window */ false));
+            flushes.extend(flushes_between(&before, &after, PointPosition::Inner));
             after = before;
         }
         Ok((flushes, after.flushed_until != first.flushed_until))
     }
 }
 
+/// Where a recovery point is in its window.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum PointPosition {
+    Inner,
+    Last,
+}
+
 /// Returns the flushes after a recovery point, newest first. A segment records only the last flush of each database.
-fn flushes_between(point: &Segment, later: &Segment, ends_window: bool) -> Vec<Flush> {
+fn flushes_between(point: &Segment, later: &Segment, position: PointPosition) -> Vec<Flush> {
     let mut databases = BTreeMap::<_, Vec<_>>::new();
     for (database, time) in later.flushed_until.iter().enumerate() {
         if time > point.flushed_until.get(database).unwrap_or(&0) {
@@ -185,7 +192,7 @@ fn flushes_between(point: &Segment, later: &Segment, ends_window: bool) -> Vec<F
     }
     let format = |ms| humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(ms)).to_string();
     let flush = |(at_ms, databases)| {
-        let is_interrupted = ends_window || at_ms > point.time_ms + LAG_MS_MAX;
+        let is_interrupted = position == PointPosition::Last || at_ms > point.time_ms + LAG_MS_MAX;
         Flush { at: format(at_ms), databases, last_point: is_interrupted.then(|| format(point.cut_ms + 1)) }
     };
     databases.into_iter().rev().map(flush).collect()

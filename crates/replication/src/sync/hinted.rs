@@ -65,6 +65,13 @@ enum Refusal {
     Other,
 }
 
+/// Whether the receiver of a hint may use a part of its reserve of disk space.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum DiskReserve {
+    Keep,
+    Use,
+}
+
 impl HintedHandoff {
     /// Creates the task, which checks for deliverable hints at this interval.
     #[must_use]
@@ -175,7 +182,7 @@ impl HintedHandoff {
         let (hint, mut stored, mut is_complete) = (&without_lost_overwrites(hint), Vec::new(), true);
         let receivers = receivers(installed, target, hint);
         for &receiver in &receivers {
-            match self.store_at(installed, receiver, hint, /* is_refused */ false).await {
+            match self.store_at(installed, receiver, hint, DiskReserve::Keep).await {
                 Ok(()) => stored.push(receiver),
                 Err(Refusal::DiskFull) => self.refused.lock().extend([target]),
                 Err(Refusal::Other) => {
@@ -213,10 +220,10 @@ impl HintedHandoff {
         // Use reserves last, and that of the target last of all: the other replicas probably have the object.
         let mut replicas = placement.replicas();
         replicas.sort_by_key(|&replica| ring.member(replica).is_some_and(|member| member.incarnation == target));
-        for is_refused in [false, true] {
+        for reserve in [DiskReserve::Keep, DiskReserve::Use] {
             for &replica in &replicas {
                 let is_needed = !is_quorum(stored) && !stored.contains(&replica);
-                if is_needed && self.store_at(installed, replica, hint, is_refused).await.is_ok() {
+                if is_needed && self.store_at(installed, replica, hint, reserve).await.is_ok() {
                     stored.push(replica);
                 }
             }
@@ -224,21 +231,22 @@ impl HintedHandoff {
         is_quorum(stored)
     }
 
-    /// With `is_refused`, the receiver may use a part of its reserve.
     async fn store_at(
         &self,
         installed: &InstalledRing,
         receiver: MemberIndex,
         hint: &StoredHint,
-        is_refused: bool,
+        reserve: DiskReserve,
     ) -> Result<(), Refusal> {
         // The version of the key's preference lists, which the receiver compares with its own.
         let (placement_epoch, object) = (installed.view.placement_epoch(hint.token), hint.object.clone());
         if installed.me == Some(receiver) {
             let data = &self.puller.replica.data;
-            let merged = match is_refused {
-                true => data.merge_refused_hint(hint.token, &hint.key, object, placement_epoch).await,
-                false => data.merge_under_callers_guard(hint.token, &hint.key, object, placement_epoch).await,
+            let merged = match reserve {
+                DiskReserve::Use => data.merge_refused_hint(hint.token, &hint.key, object, placement_epoch).await,
+                DiskReserve::Keep => {
+                    data.merge_under_callers_guard(hint.token, &hint.key, object, placement_epoch).await
+                }
             };
             return durable(merged).await.map_err(|error| match error {
                 ReplicaError::Storage(StorageError::DiskFull { .. }) => Refusal::DiskFull,
@@ -246,11 +254,11 @@ impl HintedHandoff {
             });
         }
         let peer = self.puller.peers.by_index(receiver).filter(|peer| peer.is_up()).ok_or(Refusal::Other)?;
-        let operation = match is_refused {
-            true => {
+        let operation = match reserve {
+            DiskReserve::Use => {
                 Operation::Hint(Hint { incarnation: uuid_bytes(peer.incarnation()), object, is_optional: false })
             }
-            false => Operation::Store(object),
+            DiskReserve::Keep => Operation::Store(object),
         };
         let time_limit = RESPONSE_TIMEOUT + Duration::from_secs(hint.object.len() as u64 / BYTES_PER_SECOND_MIN);
         match tokio::time::timeout(time_limit, peer.request(hint.key.clone(), placement_epoch, operation)).await {

@@ -8,6 +8,7 @@
 //! keys (`home.rs`), and store the batch's writes to them as *intents*. The intents take effect when the home slot writes a hidden
 //! key, the *commit record*.
 
+use super::copies::DiskReads;
 use super::discovery::{Discovery, DiscoveryError, Execution};
 use super::error::BallotError;
 use super::exactly_once::{is_abandoned, reply_without_executing};
@@ -338,8 +339,7 @@ impl Transactions {
             }
             Ok(Snapshot { objects: copies.clone(), slot: Some(copies.home), write_context })
         };
-        let may_block = false;
-        copies.begin_program(may_block);
+        copies.begin_program(DiskReads::NonBlocking);
         let work = match self.programs.run_if_short(program, &mut current_snapshot).await? {
             _ if copies.has_skipped_pages() => Work::Transaction,
             Some(outcome) => return Ok(Ok(outcome)),
@@ -349,8 +349,8 @@ impl Transactions {
             Ok(thread) => thread,
             Err(error) => return Ok(Err(error)),
         };
-        let (snapshot, may_block) = (current_snapshot()?, true);
-        copies.begin_program(may_block);
+        let snapshot = current_snapshot()?;
+        copies.begin_program(DiskReads::Blocking);
         Ok(Ok(self.programs.run_on_thread(thread, program, snapshot).await))
     }
 

@@ -24,6 +24,13 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 /// Maximum size of the pages that a transaction may read and release again, as a search does. This limits how long it blocks its slot.
 const RELEASED_BYTES_MAX: usize = 512 << 20;
 
+/// Whether a program's thread may block on the disk.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum DiskReads {
+    Blocking,
+    NonBlocking,
+}
+
 /// The objects that were read, updated with the writes of the batch's transactions.
 pub(super) struct WorkingCopies {
     /// This node's local storage.
@@ -92,11 +99,11 @@ impl WorkingCopies {
         self.objects.lock().values().any(|object| expires(object) && !object.is_transactional())
     }
 
-    /// Resets the page accounting before a program runs. `may_block` is true if its thread may block on the disk.
-    pub(super) fn begin_program(&self, may_block: bool) {
+    /// Resets the page accounting before a program runs.
+    pub(super) fn begin_program(&self, reads: DiskReads) {
         self.page_bytes.store(0, Ordering::Relaxed);
         self.released_bytes.store(0, Ordering::Relaxed);
-        self.may_block.store(may_block, Ordering::Relaxed);
+        self.may_block.store(reads == DiskReads::Blocking, Ordering::Relaxed);
         self.has_skipped_pages.store(false, Ordering::Relaxed);
     }
 

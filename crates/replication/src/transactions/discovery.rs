@@ -7,6 +7,7 @@
 //!
 //! Other transactions wait for the slots that the program has locked, so a program that cannot finish is stopped before they time out.
 
+use super::copies::DiskReads;
 use super::error::{BallotError, Blocked};
 use super::home::Locks;
 use super::leader::Leader;
@@ -131,8 +132,7 @@ impl<'a> Discovery<'a> {
         let timestamper = &self.transactions.quorum.replica.timestamper;
         let write_context =
             timestamper.transaction_write_context(execution.leader.actor(), clock, *newest_timestamp);
-        let may_block = true;
-        copies.begin_program(may_block);
+        copies.begin_program(DiskReads::Blocking);
         let snapshot = Snapshot { objects: copies.clone(), slot: Some(copies.home), write_context };
         let Some(mut waiting_run) = self.transactions.programs.start_waiting_run(program, snapshot) else {
             return Ok(());

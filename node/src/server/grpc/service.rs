@@ -49,6 +49,13 @@ pub(super) struct Service {
     siblings_bytes_max: usize,
 }
 
+/// How an operation has accessed its key.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Access {
+    Read,
+    Write,
+}
+
 impl Service {
     pub(super) fn new(store: Arc<dyn KeyValue>, metrics: Arc<FrontEndMetrics>, siblings_bytes_max: usize) -> Self {
         Self { store, metrics, siblings_bytes_max }
@@ -59,7 +66,7 @@ impl Service {
         let (started, options) = (Instant::now(), consistency(request.quorum)?);
         let bytes_max = (request.bytes_max > 0).then_some(request.bytes_max as usize);
         let response = self.read(&request.key, options, decode_context(&request.after)?, bytes_max).await?;
-        self.sample(&request.key, /* is_write */ false, response.encoded_len(), started);
+        self.sample(&request.key, Access::Read, response.encoded_len(), started);
         Ok(response)
     }
 
@@ -165,14 +172,14 @@ impl Service {
         let started = Instant::now();
         let written = siblings::write(&*self.store, &to_stored_key(key), write, options).await;
         let written = written.map_err(|error| Failure::of_write(&error))?;
-        self.sample(key, /* is_write */ true, value_bytes, started);
+        self.sample(key, Access::Write, value_bytes, started);
         Ok(written)
     }
 
     /// Counts a successful operation in the samples of hot keys.
-    fn sample(&self, key: &Bytes, is_write: bool, value_bytes: usize, started: Instant) {
+    fn sample(&self, key: &Bytes, access: Access, value_bytes: usize, started: Instant) {
         self.store.hot_keys().record(|| Observation {
-            keys: vec![(to_stored_key(key), is_write)],
+            keys: vec![(to_stored_key(key), access == Access::Write)],
             bytes: key.len() + value_bytes,
             duration: started.elapsed(),
         });
