@@ -11,7 +11,7 @@ use crate::protocol::error::{CommandError, excerpt};
 use crate::protocol::parse::integer;
 use crate::protocol::reply::Reply;
 use crate::types::collection::hash_prefixed_keys;
-use crate::types::hash::{self, Hash};
+use crate::types::hash::{self, FieldCondition, Hash};
 use bytes::Bytes;
 use dynamo::object::{ExpiryCondition, Kind};
 
@@ -167,8 +167,8 @@ pub(super) async fn hgetex(
 
 /// The parsed arguments of HSETEX.
 struct HsetexArguments<'a> {
-    /// `Some(true)` if all fields must exist (FXX), and `Some(false)` if none may exist (FNX).
-    must_exist: Option<bool>,
+    /// Whether all fields must exist (FXX), or none may exist (FNX).
+    condition: FieldCondition,
     /// `None` keeps the expiry times of the fields (KEEPTTL), `Some(None)` removes them, and `Some(Some(_))` sets them.
     expiry: Option<Option<u64>>,
     /// Alternating fields and values.
@@ -180,7 +180,8 @@ impl<'a> HsetexArguments<'a> {
     fn parse(command: &'static str, mut words: &'a [Bytes], now_ms: u64) -> Result<Self, CommandError> {
         let arity_error = || CommandError::Arity(command.to_owned());
         // `expiry_option` is `None` until an expiry option is found, and then contains the value for `Self::expiry`.
-        let (mut must_exist, mut expiry_option) = (None, None);
+        let mut expiry_option = None;
+        let mut condition = FieldCondition::Always;
         loop {
             let [word, rest @ ..] = words else { return Err(arity_error()) };
             let option = word.to_ascii_lowercase();
@@ -193,11 +194,12 @@ impl<'a> HsetexArguments<'a> {
                     if pairs.len() as u64 != u64::from(count) * 2 {
                         return Err(arity_error());
                     }
-                    return Ok(Self { must_exist, expiry: expiry_option.unwrap_or(Some(None)), pairs });
+                    return Ok(Self { condition, expiry: expiry_option.unwrap_or(Some(None)), pairs });
                 }
-                (b"fnx" | b"fxx", _) if must_exist.is_some() => return Err(CONFLICTING_CONDITIONS),
+                (b"fnx" | b"fxx", _) if condition != FieldCondition::Always => return Err(CONFLICTING_CONDITIONS),
                 (b"fnx" | b"fxx", _) => {
-                    must_exist = Some(option == b"fxx");
+                    condition =
+                        if option == b"fxx" { FieldCondition::AllExist } else { FieldCondition::NoneExists };
                     rest
                 }
                 (b"keepttl", _) | (_, Some(_)) if expiry_option.is_some() => return Err(CONFLICTING_EXPIRY),
@@ -223,9 +225,9 @@ pub(super) async fn hsetex(
     command: &'static str,
     arguments: &[Bytes],
 ) -> Result<Reply, CommandError> {
-    let HsetexArguments { must_exist, expiry, pairs } =
+    let HsetexArguments { condition, expiry, pairs } =
         HsetexArguments::parse(command, &arguments[2..], store.now_ms())?;
     // `added` is the number of new fields, or `None` if the condition is not met.
-    let added = hash::set(store, &arguments[1], pairs, must_exist, expiry).await?;
+    let added = hash::set(store, &arguments[1], pairs, condition, expiry).await?;
     Ok(Reply::Integer(i64::from(added.is_some())))
 }

@@ -8,7 +8,7 @@ use crate::collections::Entry;
 use crate::keyspace::Store;
 use crate::protocol::error::CommandError;
 use crate::protocol::reply::Reply;
-use crate::types::hash::{self, Hash, decode_field};
+use crate::types::hash::{self, FieldCondition, Hash, decode_field};
 use bytes::Bytes;
 use dynamo::object::Kind;
 
@@ -42,15 +42,15 @@ pub(crate) async fn hset(
         return Err(CommandError::Arity(command.to_owned()));
     }
     // The fields may or may not exist, and they lose their expiry times.
-    let (must_exist, new_expiry) = (None, Some(None));
-    Ok(hash::set(store, &arguments[1], pairs, must_exist, new_expiry).await?.unwrap_or(0))
+    let new_expiry = Some(None);
+    Ok(hash::set(store, &arguments[1], pairs, FieldCondition::Always, new_expiry).await?.unwrap_or(0))
 }
 
 /// `HSETNX key field value`
 pub(crate) async fn hsetnx(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     // The field must not exist. If it does, `set` writes nothing and returns `None`.
-    let (must_exist, new_expiry) = (Some(false), None);
-    let added = hash::set(store, &arguments[1], &arguments[2..], must_exist, new_expiry).await?;
+    let new_expiry = None;
+    let added = hash::set(store, &arguments[1], &arguments[2..], FieldCondition::NoneExists, new_expiry).await?;
     Ok(Reply::Integer(i64::from(added.is_some())))
 }
 

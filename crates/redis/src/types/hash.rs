@@ -461,23 +461,31 @@ pub(crate) fn decode_field(entry: Entry) -> Field {
     (name_of(&entry.key), entry.value)
 }
 
+/// What a write requires of the fields that it sets.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum FieldCondition {
+    Always,
+    AllExist,
+    NoneExists,
+}
+
 /// Sets fields of a hash from `pairs`, in which names and values alternate. Returns the number of new fields.
 ///
-/// * `must_exist`: `Some(true)` requires that all of the fields exist, and `Some(false)` that none do. If the requirement is not met,
-///   writes nothing and returns `None`.
+/// * `condition`: if it is not met, writes nothing and returns `None`.
 /// * `expiry`: `None` preserves the fields' expiry times, `Some(None)` clears them, and `Some(Some(at_ms))` sets them.
 pub(crate) async fn set(
     store: &Store<'_>,
     key: &Bytes,
     pairs: &[Bytes],
-    must_exist: Option<bool>,
+    condition: FieldCondition,
     expiry: Option<Option<u64>>,
 ) -> Result<Option<u64>, CommandError> {
     let entry = |pair: &[Bytes]| Entry { key: hash_prefixed(&pair[0]), value: pair[1].clone() };
     let entries: Vec<Entry> = pairs.chunks_exact(2).map(entry).collect();
     let field_keys: Vec<Bytes> = entries.iter().map(|entry| entry.key.clone()).collect();
     let mut hash = Hash::open_for_update(store, key, &field_keys).await?;
-    if let Some(must_exist) = must_exist {
+    if condition != FieldCondition::Always {
+        let must_exist = condition == FieldCondition::AllExist;
         for field_key in &field_keys {
             if hash.value(field_key).await?.is_some() != must_exist {
                 return Ok(None);
