@@ -11,8 +11,8 @@ use dynamo::hlc::Hlc;
 use dynamo::object::{Actor, Object, Payload, Value};
 use dynamo::preference::MemberIndex;
 use dynamo::transaction::{
-    AcceptQuorum, Answer, BallotNumber, Item, Items, LocalCopy, Message, NewBatch, Proposer, Record, Rejection,
-    ReplicaLists, Step,
+    AcceptQuorum, Answer, BallotNumber, Fencing, Item, Items, LocalCopy, Message, NewBatch, Proposer, Record,
+    Rejection, ReplicaLists, Step,
 };
 
 #[derive(Default)]
@@ -79,8 +79,7 @@ pub fn main() {
     // An actor is a writer's ID in version vectors: the ID of its node, and a number that the node never reuses.
     let (node_id, unique_number) = (7, 1);
     let ballot = BallotNumber::above(BallotNumber::default(), Actor::for_transactions(node_id, unique_number));
-    let force_accept_round = false;
-    let mut leader = Proposer::take_over(lists, ballot, force_accept_round);
+    let mut leader = Proposer::take_over(lists, ballot, Fencing::Deferred);
     assert_eq!(run_round("prepare", &mut leader, &mut replicas), Step::TookOver);
 
     // The leader's own copy of the key is empty. A real replica returns its copy only if `hash` differs, but these always return it.

@@ -107,6 +107,12 @@ impl WriteQuorum {
         Self { lists, sloppy, stored, hinted: SmallVec::new(), failed, leases: SmallVec::new() }
     }
 
+    /// Like [`new`](Self::new), for a write in which hints never count.
+    #[must_use]
+    pub fn strict<L: AsRef<[MemberIndex]>>(lists: &[(L, usize)]) -> Self {
+        Self::new(lists, false)
+    }
+
     /// Returns the state of this write under new lists, after a ring change. All recorded copies and failures carry over,
     /// including those of members that were in none of the old lists.
     #[must_use]

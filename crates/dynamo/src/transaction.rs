@@ -64,7 +64,7 @@ mod receipts;
 mod record;
 
 pub use lists::{AcceptQuorum, ReplicaLists};
-pub use proposer::{LocalCopy, NewBatch, Proposer, Step};
+pub use proposer::{Fencing, LocalCopy, NewBatch, Proposer, Step};
 pub use receipts::{
     Receipt, Receipts, Retention, STORED_REPLIES_BYTES_MAX, STORED_REPLY_BYTES_MAX, TransactionId,
 };

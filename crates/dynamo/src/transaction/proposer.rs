@@ -107,6 +107,16 @@ struct Acceptances {
 /// The distinct copies of a key among the replicas, both encoded and decoded. Usually there is only one.
 type Versions = Vec<(Bytes, Object)>;
 
+/// When a [takeover](Proposer::take_over) fences earlier ballots.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Fencing {
+    /// The takeover always decides a batch, even an empty one.
+    Immediate,
+    /// The takeover proposes only to recover a batch that may be undecided, so earlier ballots may stay unfenced until this
+    /// leader's first proposal.
+    Deferred,
+}
+
 #[derive(Clone, Debug)]
 enum Phase {
     /// The takeover. `found` is the latest proposal among the promises so far, and `accepted_by` has the replicas that returned it.
@@ -140,11 +150,9 @@ impl Proposer {
     ///
     /// Deciding a batch in the new ballot *fences* all earlier ballots: their undecided batches can no longer be decided. From then
     /// on, reading the keys of such a batch [shows](Object::progress_of) for certain whether it took effect.
-    ///
-    /// With `must_fence`, the takeover always decides a batch, even an empty one. Without it, the takeover proposes only to recover
-    /// a batch that may be undecided, so earlier ballots may stay unfenced until this leader's first proposal.
     #[must_use]
-    pub fn take_over(lists: ReplicaLists, ballot: BallotNumber, must_fence: bool) -> Self {
+    pub fn take_over(lists: ReplicaLists, ballot: BallotNumber, fencing: Fencing) -> Self {
+        let must_fence = fencing == Fencing::Immediate;
         let quorum = ReadQuorum::new(&lists.reading.0, lists.reading.1);
         let phase = Phase::TakingOver { quorum, found: None, accepted_by: Members::new(), must_fence };
         let (differing, found_receipts) = (Vec::new(), Bytes::new());
@@ -160,8 +168,7 @@ impl Proposer {
     /// it can accept a proposal. `ballot` is the ballot of that proposal.
     #[must_use]
     pub fn for_catch_up(lists: ReplicaLists, ballot: BallotNumber, local_copies: Vec<LocalCopy>) -> Self {
-        let must_fence = false;
-        let mut reader = Self::take_over(lists, ballot, must_fence);
+        let mut reader = Self::take_over(lists, ballot, Fencing::Deferred);
         reader.read(local_copies);
         reader
     }
@@ -327,9 +334,7 @@ impl Proposer {
         self.proposal_count += 1;
         let (ballot, number, placement_epoch) = (self.ballot, self.proposal_count, self.lists.placement_epoch);
         let (id, proposal) = (batch.id, Proposal { ballot, number, placement_epoch, ..batch });
-        let allows_hints = false;
-        let quorum =
-            WriteQuorum::new(&self.lists.accept_quorums(required_acks, |list| list.preferred), allows_hints);
+        let quorum = WriteQuorum::strict(&self.lists.accept_quorums(required_acks, |list| list.preferred));
         self.start_round(Phase::Proposing { quorum, required_acks, proposal, local });
         id
     }

@@ -17,7 +17,7 @@ use dynamo::hlc::Hlc;
 use dynamo::object::{Actor, Change, Condition, Expiry, ExpiryCondition, Object, WriteContext};
 use dynamo::preference::MemberIndex;
 use dynamo::ring::DATA_LEVEL_MAX;
-use dynamo::transaction::{Answer, BallotNumber, BatchId, Items, Message, Proposal, Proposer, Step};
+use dynamo::transaction::{Answer, BallotNumber, BatchId, Fencing, Items, Message, Proposal, Proposer, Step};
 use world::{Bug, World};
 
 /// Number of steps in one history.
@@ -89,7 +89,8 @@ fn batch_known_to_be_decided_is_not_proposed_again() {
     };
     // Takes over, given the proposals that two replicas report with their promises. Returns the leader's next step.
     let take_over = |answers: [Option<Proposal>; 2], must_fence| {
-        let mut proposer = Proposer::take_over(lists.clone(), BallotNumber::above(ballot, actor), must_fence);
+        let fencing = if must_fence { Fencing::Immediate } else { Fencing::Deferred };
+        let mut proposer = Proposer::take_over(lists.clone(), BallotNumber::above(ballot, actor), fencing);
         let answers = answers.into_iter().enumerate();
         let steps = answers.map(|(member, found)| {
             let answer = Some(Answer::Promised(Option::map(found, Box::new)));
@@ -166,11 +167,11 @@ fn applied_change_stays_detectable_after_other_changes() {
 #[test]
 fn majority_decides_with_a_replica_down_only_if_sloppy() {
     for sloppy in [true, false] {
-        let (seed, must_fence) = (0, true);
+        let seed = 0;
         let mut proposer = Proposer::take_over(
             World::with_write_quorum_of_all(seed, sloppy).lists(),
             BallotNumber::default(),
-            must_fence,
+            Fencing::Immediate,
         );
         let mut step = Step::Waiting;
         for (member, answer) in [(0, Answer::Promised(None)), (1, Answer::Promised(None))] {

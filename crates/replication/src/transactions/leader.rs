@@ -22,7 +22,7 @@ use bytes::Bytes;
 use dynamo::object::{Actor, Object};
 use dynamo::ring::DATA_LEVEL_1;
 use dynamo::transaction::{
-    BallotNumber, BatchId, CommitCondition, Item, Items, Message, NewBatch, Proposer, Receipts, Step,
+    BallotNumber, BatchId, CommitCondition, Fencing, Item, Items, Message, NewBatch, Proposer, Receipts, Step,
     TransactionId,
 };
 use futures::FutureExt;
@@ -141,8 +141,8 @@ impl<'a> Leader<'a> {
         let highest = leadership.past_rounds.highest_ballot.max(promised).max(fence.unwrap_or_default());
         let ballot = BallotNumber::above(highest, replica.data.transaction_actor());
         leadership.past_rounds.highest_ballot = ballot;
-        let must_fence = fence.is_some();
-        let proposer = Box::new(Proposer::take_over(placement.lists(), ballot, must_fence));
+        let fencing = if fence.is_some() { Fencing::Immediate } else { Fencing::Deferred };
+        let proposer = Box::new(Proposer::take_over(placement.lists(), ballot, fencing));
         let mut leader = Self { transactions, placement, leadership, proposer };
         let mut step = leader.run_proposer().await?;
         leader.adopt_receipts()?;

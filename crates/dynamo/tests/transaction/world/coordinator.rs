@@ -11,7 +11,7 @@ use bytes::Bytes;
 use dynamo::object::{Actor, Object};
 use dynamo::preference::MemberIndex;
 use dynamo::transaction::{
-    Answer, BallotNumber, BatchId, Item, Items, Message, NewBatch, Proposer, ReplicaLists, Step,
+    Answer, BallotNumber, BatchId, Fencing, Item, Items, Message, NewBatch, Proposer, ReplicaLists, Step,
 };
 
 impl World {
@@ -85,7 +85,8 @@ impl World {
                 // Only then can a read show whether an in-doubt proposal has taken effect.
                 let must_fence = (is_in_doubt && self.bug != Some(Bug::OutcomeCheckedTooEarly))
                     || roll < self.probabilities.fencing;
-                (Proposer::take_over(lists, ballot, must_fence), Activity::TakingOver)
+                let fencing = if must_fence { Fencing::Immediate } else { Fencing::Deferred };
+                (Proposer::take_over(lists, ballot, fencing), Activity::TakingOver)
             }
         };
         (coordinator.proposer, coordinator.activity) = (Some((proposer, epoch)), activity);
