@@ -56,7 +56,8 @@ impl Vote {
     /// farther from the system clock.
     #[must_use]
     pub fn median(&self) -> i64 {
-        let (lower, upper) = (self.clocks[(self.clocks.len() - 1) / 2], self.clocks[self.clocks.len() / 2]);
+        let lower = self.clocks[(self.clocks.len() - 1) / 2];
+        let upper = self.clocks[self.clocks.len() / 2];
         if lower.abs_diff(self.system) > upper.abs_diff(self.system) { lower } else { upper }
     }
 }

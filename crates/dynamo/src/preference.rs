@@ -99,7 +99,8 @@ pub fn explain(
     }
     let mut taken = 0;
     let visits = walk[..visited].iter().map(|&owner| {
-        let (listed, host) = (&preference[..taken], location_of(owner).host);
+        let listed = &preference[..taken];
+        let host = location_of(owner).host;
         let visit = if listed.contains(&owner) {
             Visit::SameMember
         } else if preference.contains(&owner) {
@@ -254,7 +255,8 @@ fn number_domains(locations: &[Location], owners: &[usize]) -> (Vec<usize>, Vec<
     let varies = |domain: fn(&Location) -> Option<u16>| {
         owners.windows(2).any(|pair| domain(&locations[pair[0]]) != domain(&locations[pair[1]]))
     };
-    let (has_zones, has_hosts) = (varies(|location| location.zone), varies(|location| location.host));
+    let has_zones = varies(|location| location.zone);
+    let has_hosts = varies(|location| location.host);
     let zones = locations.iter().map(|location| match location.host {
         Some(host) if has_hosts && !(has_zones && location.zone.is_some()) => Some((None, Some(host))),
         _ => location.zone.map(|zone| (Some(zone), None)),

@@ -103,7 +103,8 @@ impl WriteQuorum {
     #[must_use]
     pub fn new<L: AsRef<[MemberIndex]>>(lists: &[(L, usize)], sloppy: bool) -> Self {
         let lists = lists.iter().map(|(list, w)| List::new(list.as_ref(), *w)).collect();
-        let (stored, failed) = (Members::new(), Members::new());
+        let stored = Members::new();
+        let failed = Members::new();
         Self { lists, sloppy, stored, hinted: SmallVec::new(), failed, leases: SmallVec::new() }
     }
 

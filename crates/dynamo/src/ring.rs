@@ -283,7 +283,9 @@ impl Quorums {
     /// ```
     #[must_use]
     pub fn for_list(&self, members: usize) -> (usize, usize) {
-        let (n, r, w) = (usize::from(self.n), usize::from(self.r), usize::from(self.w));
+        let n = usize::from(self.n);
+        let r = usize::from(self.r);
+        let w = usize::from(self.w);
         let members = members.max(1);
         if members == n {
             return (r, w);
@@ -305,7 +307,8 @@ impl Quorums {
     /// majority, even if r or w is larger.
     #[must_use]
     pub fn min_for_list(&self, members: usize) -> (usize, usize) {
-        let ((r, w), majority) = (self.for_list(members), members / 2 + 1);
+        let (r, w) = self.for_list(members);
+        let majority = members / 2 + 1;
         (r.min(majority), w.min(majority))
     }
 }

@@ -76,7 +76,9 @@ impl<T: Ord + Clone> WaitQueue<T> {
         if items == 0 || self.unusable_hash == Some(object_hash) {
             return Vec::new();
         }
-        let (mut items_left, mut woken, mut expired) = (items, Vec::new(), Vec::new());
+        let mut items_left = items;
+        let mut woken = Vec::new();
+        let mut expired = Vec::new();
         for (position, waiter) in &mut self.waiting {
             if items_left == 0 {
                 break;

@@ -165,12 +165,15 @@ impl Compactions {
     /// Runs a full compaction of a tree. Unless the disk is filling up, the next full compaction is delayed by the duration of
     /// this one.
     fn run_full_compaction(&self, store: &Store, tree: &Tree) -> Result<(), fjall::Error> {
-        let (started, bytes_before) = (Instant::now(), tree.keyspace.disk_space());
+        let started = Instant::now();
+        let bytes_before = tree.keyspace.disk_space();
         let not_before = if prepare_full_compaction(store, tree)? {
             tree.needs_rewrite.store(false, Relaxed);
             tree.compact_fully(store.gc_watermark())?;
             self.full_compactions.fetch_add(1, Relaxed);
-            let (name, bytes_after, took) = (tree.keyspace.name(), tree.keyspace.disk_space(), started.elapsed());
+            let name = tree.keyspace.name();
+            let bytes_after = tree.keyspace.disk_space();
+            let took = started.elapsed();
             tracing::debug!(
                 tree = &**name,
                 bytes_before,

@@ -141,7 +141,8 @@ impl ScanRange {
 
     /// Returns the part of this range that a keyspace occupies in its tree.
     pub(super) fn within(&self, space: Keyspace) -> Self {
-        let (mut range, index_start) = (self.clone(), Bytes::from_static(&[INDEX_PREFIX]));
+        let mut range = self.clone();
+        let index_start = Bytes::from_static(&[INDEX_PREFIX]);
         match space {
             Keyspace::Slots => range.until = range.until.into_iter().chain([index_start]).min(),
             Keyspace::Index => range.first = range.first.max(index_start),

@@ -147,17 +147,20 @@ impl FjallEngine {
     /// Starts the background threads. `read_only_below_bytes` is `Some` for a read-only store, and is the free space that the store
     /// needs to become writable. A read-only store gets no compaction threads, and is never split.
     fn start(&self, options: &FjallOptions, read_only_below_bytes: Option<u64>) -> Result<(), fjall::Error> {
-        let (store, compactions) = (&self.store, self.compactions.clone());
+        let store = &self.store;
+        let compactions = self.compactions.clone();
         self.accounting.measure(store, &compactions)?;
         if read_only_below_bytes.is_none() {
             // The split can start only if there is a callback, so set one that does nothing.
             *self.before_split.lock() = Some(Box::new(|| Ok(())));
             for _ in 0..compaction::THREADS {
-                let (thread_store, compactions) = (store.clone(), compactions.clone());
+                let thread_store = store.clone();
+                let compactions = compactions.clone();
                 store.lifecycle.spawn(ThreadKind::Compactor, move || compactions.run(&thread_store))?;
             }
         }
-        let (accounting, journal_bytes_max) = (self.accounting.clone(), options.journal_bytes_max);
+        let accounting = self.accounting.clone();
+        let journal_bytes_max = options.journal_bytes_max;
         let maintenance =
             Maintenance::new(store.clone(), compactions, accounting, journal_bytes_max, read_only_below_bytes);
         Ok(store.lifecycle.spawn(ThreadKind::Maintenance, move || maintenance.run())?)
@@ -197,7 +200,8 @@ impl FjallEngine {
             return;
         }
         let Some(before_split) = before_split.take() else { return };
-        let (store, compactions) = (self.store.clone(), self.compactions.clone());
+        let store = self.store.clone();
+        let compactions = self.compactions.clone();
         let split = move || {
             before_split()?;
             split::run(&store, &compactions)
@@ -275,7 +279,8 @@ impl Engine for FjallEngine {
     }
 
     fn report_live_data(&self, report: &LiveDataReport<'_>) {
-        let (store, complete_shards) = (&self.store, self.store.view().boundary.complete_shards());
+        let store = &self.store;
+        let complete_shards = self.store.view().boundary.complete_shards();
         self.accounting.node_reserve_bytes.store(report.reserve_bytes, Relaxed);
         *store.tree(Keyspace::Hints).live.lock() = Some(report.hints);
         let live: [LiveData; SHARDS] = std::array::from_fn(|shard| (report.data)(layout::token_range(shard)));

@@ -56,7 +56,8 @@ impl TableFiles {
         for keyspace in list_keyspaces(&directory.join("keyspaces"))? {
             let tables = manifest::read_tables(&keyspace)?;
             let levels: HashMap<u64, u8> = tables.into_iter().map(|table| (table.id, table.level)).collect();
-            let (tables_directory, mut live_tables) = (keyspace.join("tables"), Vec::new());
+            let tables_directory = keyspace.join("tables");
+            let mut live_tables = Vec::new();
             for file in fs::read_dir(&tables_directory).map_err(read_error(&tables_directory))?.flatten() {
                 let bytes = file.metadata().map_or(0, |metadata| metadata.len());
                 let id = file.file_name().to_str().and_then(|name| name.parse().ok());
@@ -76,7 +77,9 @@ impl TableFiles {
 /// Returns the bytes that a tree's largest expected leveled compaction writes, given the level and size of each table. That
 /// compaction merges all of level 0 and up to `MERGED_TABLES_MAX` other tables.
 pub(super) fn leveled_output_bytes(tables: impl IntoIterator<Item = (u8, u64)>) -> u64 {
-    let (mut level_0, mut others, mut largest) = (0, 0, 0);
+    let mut level_0 = 0;
+    let mut others = 0;
+    let mut largest = 0;
     for (level, bytes) in tables {
         if level == 0 {
             level_0 += bytes;

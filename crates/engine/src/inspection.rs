@@ -108,7 +108,8 @@ fn inspect_journals(directory: &Path, last_synced: Option<SyncedCommit>) -> Resu
     {
         return Err(missing(needed.journal));
     }
-    let (mut last_seqno, mut torn) = (None, None);
+    let mut last_seqno = None;
+    let mut torn = None;
     for number in numbers {
         let path = path(number);
         let parsed =
@@ -178,7 +179,9 @@ fn verify_tables(mut tables: Vec<(PathBuf, Table)>, description: &str) -> Result
 }
 
 fn checksum(path: &Path) -> io::Result<u128> {
-    let (mut file, mut hash, mut buffer) = (open_on_disk(path)?, Xxh3::new(), vec![0; READ_BYTES]);
+    let mut file = open_on_disk(path)?;
+    let mut hash = Xxh3::new();
+    let mut buffer = vec![0; READ_BYTES];
     loop {
         match file.read(&mut buffer) {
             Ok(0) => return Ok(hash.digest128()),

@@ -61,7 +61,8 @@ pub(super) enum Tail {
 /// Fails if reading from `source` fails. Reaching its end is not an error.
 pub(super) fn read_journal(source: impl Read + Seek, previous_seqno: Option<u64>) -> io::Result<ParsedJournal> {
     let mut reader = BufReader::with_capacity(READ_BYTES, source);
-    let (mut valid_bytes, mut last_seqno) = (0, previous_seqno);
+    let mut valid_bytes = 0;
+    let mut last_seqno = previous_seqno;
     while let Some(commit) = read_commit(&mut reader)?
         && last_seqno.is_none_or(|last| (1..SEQNO_STEP_MAX).contains(&commit.seqno.wrapping_sub(last)))
     {
@@ -80,8 +81,10 @@ struct Commit {
 /// Parses the commit at the current position. Returns `None` unless it is complete and valid.
 fn read_commit(reader: &mut impl BufRead) -> io::Result<Option<Commit>> {
     let Some([TAG_START, start @ ..]) = read_array::<MARKER_BYTES>(reader)? else { return Ok(None) };
-    let (items, seqno) = (read_le(&start[..4]), read_le(&start[4..]));
-    let (mut bytes, mut hash) = (MARKER_BYTES as u64, Xxh3::new());
+    let items = read_le(&start[..4]);
+    let seqno = read_le(&start[4..]);
+    let mut bytes = MARKER_BYTES as u64;
+    let mut hash = Xxh3::new();
     for _ in 0..items {
         let Some(item_bytes) = read_item(reader, &mut hash)? else { return Ok(None) };
         bytes += item_bytes;
@@ -129,8 +132,11 @@ fn hash_bytes(reader: &mut impl BufRead, hash: &mut Xxh3, mut bytes: u64) -> io:
 
 /// Searches for a complete commit, starting at `from`, the end of the valid prefix.
 fn read_tail<R: Read + Seek>(reader: &mut BufReader<R>, from: u64, last_seqno: Option<u64>) -> io::Result<Tail> {
-    let (zeros, mut window) = (vec![0; READ_BYTES], vec![0; READ_BYTES]);
-    let (mut offset, mut tail, mut searched_bytes) = (from, Tail::Zeros, 0);
+    let zeros = vec![0; READ_BYTES];
+    let mut window = vec![0; READ_BYTES];
+    let mut offset = from;
+    let mut tail = Tail::Zeros;
+    let mut searched_bytes = 0;
     loop {
         reader.seek(SeekFrom::Start(offset))?;
         let length = read_up_to(reader, &mut window)?;

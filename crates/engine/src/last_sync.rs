@@ -68,7 +68,8 @@ pub(super) struct LastSync {
 impl LastSync {
     pub(super) fn open(directory: &Path, newest_journal: u64) -> Self {
         let file = OpenOptions::new().create(true).truncate(false).write(true).open(directory.join(FILE));
-        let (journal, memtable_ids) = (AtomicU64::new(newest_journal), Mutex::default());
+        let journal = AtomicU64::new(newest_journal);
+        let memtable_ids = Mutex::default();
         Self { directory: directory.to_owned(), file: file.ok(), journal, memtable_ids }
     }
 

@@ -66,7 +66,9 @@ impl Maintenance {
         journal_bytes_max: u64,
         read_only_below_bytes: Option<u64>,
     ) -> Self {
-        let (released_at, released_at_bytes, oldest_journal) = (Instant::now(), 0, None);
+        let released_at = Instant::now();
+        let released_at_bytes = 0;
+        let oldest_journal = None;
         Self {
             store,
             compactions,
@@ -124,7 +126,8 @@ impl Maintenance {
     }
 
     fn check_and_clean_up(&mut self) -> Result<(), fjall::Error> {
-        let (store, free_bytes) = (self.store.clone(), free_bytes(&self.store.directory).unwrap_or(u64::MAX));
+        let store = self.store.clone();
+        let free_bytes = free_bytes(&self.store.directory).unwrap_or(u64::MAX);
         // `persist` serves as a health check: it fails if a fjall worker has failed. It writes nothing, because every commit has
         // already emptied the journal's buffer.
         if let Err(error) = store.database.persist(PersistMode::Buffer) {

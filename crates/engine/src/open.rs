@@ -89,7 +89,8 @@ fn open_keyspaces(database: &Database) -> Result<[Tree; 4], fjall::Error> {
 
 /// Opens all trees. Returns `None` if the stored `SplitBoundary` cannot be decoded, or if a shard is missing.
 fn open_trees(database: Database) -> Result<Option<OpenedTrees>, fjall::Error> {
-    let (spaces, shards) = (open_keyspaces(&database)?, OnceLock::new());
+    let spaces = open_keyspaces(&database)?;
+    let shards = OnceLock::new();
     let Some(encoded) = spaces[Keyspace::Meta as usize].keyspace.get(BOUNDARY_KEY)? else {
         return Ok(Some(OpenedTrees { spaces, shards, boundary: SplitBoundary::START, database }));
     };

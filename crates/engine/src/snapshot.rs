@@ -32,7 +32,8 @@ impl PinnedRange {
     pub(super) fn new(store: &Arc<Store>, space: Keyspace, range: &ScanRange) -> Self {
         // The view is a short-lived snapshot as of the latest commit. It keeps the tree versions alive until they are pinned below.
         let view = store.view();
-        let (seqno, unsplit) = (view.seqno(), SplitBoundary::START);
+        let seqno = view.seqno();
+        let unsplit = SplitBoundary::START;
         // The `Data` keyspace starts as one tree, and is gradually split into several trees (*shards*), in key order. The boundary is
         // how far that split has advanced. Other keyspaces are never split. Below, a `shard` of `None` means the original tree.
         let boundary = if space == Keyspace::Data { &view.boundary } else { &unsplit };

@@ -63,7 +63,8 @@ pub(super) fn run(store: &Store, compactions: &Compactions) -> Result<(), fjall:
             thread::park_timeout(RETRY_INTERVAL);
             continue;
         }
-        let (started, first_incomplete_shard) = (Instant::now(), store.view().boundary.complete_shards());
+        let started = Instant::now();
+        let first_incomplete_shard = store.view().boundary.complete_shards();
         // After an error, retry with a delay. A fatal error marks the store as broken, so that `is_running` ends the loop.
         if let Err(error) = move_next_page(store) {
             tracing::warn!(%error, "cannot move data into shards");
@@ -136,7 +137,9 @@ fn move_next_page(store: &Store) -> Result<(), EngineError> {
 /// Reads the page of entries that starts at the boundary. Returns them as changes, together with the new boundary.
 fn read_page(store: &Store) -> Result<(Vec<Mutation>, SplitBoundary), EngineError> {
     let view = store.view();
-    let (mut changes, mut bytes, mut next) = (Vec::new(), 0, SplitBoundary::End);
+    let mut changes = Vec::new();
+    let mut bytes = 0;
+    let mut next = SplitBoundary::End;
     if let SplitBoundary::At(first) = &view.boundary {
         let rest = ScanRange { first: first.clone(), ..ScanRange::everything() };
         store.visit_view(&view, Keyspace::Data, &rest, |key, value| {
@@ -159,7 +162,8 @@ fn read_page(store: &Store) -> Result<(Vec<Mutation>, SplitBoundary), EngineErro
 /// Drops the tables of the unsharded tree that lie entirely below the boundary.
 fn drop_moved_tables(store: &Store) -> Result<(), fjall::Error> {
     let tree = &store.tree(Keyspace::Data).keyspace.tree;
-    let (version, boundary) = (tree.current_version(), store.view().boundary.clone());
+    let version = tree.current_version();
+    let boundary = store.view().boundary.clone();
     let is_moved = |table: &lsm_tree::Table| boundary.shard_of(table.metadata.key_range.max()).is_some();
     if !version.iter_tables().any(is_moved) {
         return Ok(());

@@ -161,7 +161,8 @@ impl Store {
 
     /// Records that a range snapshot reads the store as of this sequence number, until the returned `Arc` is dropped.
     pub(super) fn pin(&self, seqno: SeqNo) -> Arc<SeqNo> {
-        let (pin, mut pins) = (Arc::new(seqno), self.pins.lock());
+        let pin = Arc::new(seqno);
+        let mut pins = self.pins.lock();
         pins.retain(|pin| pin.strong_count() > 0);
         pins.push(Arc::downgrade(&pin));
         pin
@@ -265,7 +266,8 @@ impl Store {
         if batch.is_empty() {
             return Ok(());
         }
-        let (journal, seqno) = (self.last_sync.journal(), self.database.seqno());
+        let journal = self.last_sync.journal();
+        let seqno = self.database.seqno();
         batch.durability(Some(PersistMode::SyncData)).commit()?;
         *self.view.write() = Arc::new(View { snapshot: self.database.snapshot(), boundary });
         // `measure_memtable` updates the tree's `memtable_bytes`, and returns the ID of the active memtable unless it is empty.
@@ -315,7 +317,8 @@ impl Store {
     pub(super) fn next_flush(&self) -> Option<&Tree> {
         // The flush of the largest memtable may have to wait for a compaction of its tree. Smaller memtables can be flushed in the
         // meantime, but those of at most `bytes_min` would free too little memory.
-        let (is_over_budget, bytes_min) = (self.is_over_budget(), self.largest_memtable_bytes() / 16);
+        let is_over_budget = self.is_over_budget();
+        let bytes_min = self.largest_memtable_bytes() / 16;
         // During a full compaction, level 0 can take only a few more tables. Such a tree is flushed only if it `is_oversized`.
         let is_worth_flushing =
             |tree: &Tree| tree.memtable_bytes.load(Relaxed) > bytes_min && !tree.is_compacting_fully.load(Relaxed);

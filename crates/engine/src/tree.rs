@@ -232,9 +232,12 @@ impl Tree {
             return self.removed_index_bytes();
         }
         let Some(live) = *self.live.lock() else { return 0 };
-        let (version, mut cached) = (self.keyspace.tree.current_version(), self.uncompressed_bytes.lock());
+        let version = self.keyspace.tree.current_version();
+        let mut cached = self.uncompressed_bytes.lock();
         let mut current = HashMap::with_capacity(version.table_count());
-        let (mut disk_bytes, mut entries, mut overhead_bytes) = (0, 0, 0);
+        let mut disk_bytes = 0;
+        let mut entries = 0;
+        let mut overhead_bytes = 0;
         for table in version.iter_tables() {
             let bytes = cached.get(&table.id()).copied().or_else(|| uncompressed_bytes(table));
             let bytes = bytes.unwrap_or(table.metadata.file_size);

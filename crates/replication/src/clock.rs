@@ -57,11 +57,13 @@ impl WallClock {
     /// Returns the time since the Unix epoch.
     #[must_use]
     pub fn now(&self) -> Duration {
-        let (system, system_offset) = (self.system_time(), self.system_offset.load(SeqCst));
+        let system = self.system_time();
+        let system_offset = self.system_offset.load(SeqCst);
         if system_offset == UNGUARDED {
             return system;
         }
-        let (monotonic, offset) = (self.monotonic(), self.offset.load(SeqCst));
+        let monotonic = self.monotonic();
+        let offset = self.offset.load(SeqCst);
         // Do not load `system_offset` again: a vote may have replaced it, and the step would then pass unnoticed.
         if differ(system_offset, microseconds(system) - monotonic) {
             self.await_vote(STEP_WAIT_MAX);

@@ -297,7 +297,8 @@ fn dialer(
     connector: &Connector,
     address: &str,
 ) -> impl Service<Uri, Response = TokioIo<BoxedIo>, Error = io::Error, Future: Send> + Send + use<> {
-    let (connector, address) = (connector.clone(), address.to_owned());
+    let connector = connector.clone();
+    let address = address.to_owned();
     service_fn(move |_: Uri| {
         let connecting = connector(address.clone());
         async move { connecting.await.map(TokioIo::new) }

@@ -55,7 +55,8 @@ fn start_run(engine: &dyn Engine) -> Result<u64, EngineError> {
     let has_had_ring = engine.get(Keyspace::Meta, RING_KEY)?.is_some();
     let stored = engine.get(Keyspace::Meta, STARTS_KEY)?.and_then(|bytes| bytes[..].try_into().ok());
     let starts = stored.filter(|_| has_had_ring).map_or(0, u32::from_be_bytes).saturating_add(1);
-    let (key, value) = (Bytes::from_static(STARTS_KEY), Bytes::copy_from_slice(&starts.to_be_bytes()));
+    let key = Bytes::from_static(STARTS_KEY);
+    let value = Bytes::copy_from_slice(&starts.to_be_bytes());
     engine.commit(&[Mutation::Put { space: Keyspace::Meta, key, value }])?;
     Ok(u64::from(starts) << 32 | u64::from(rand::random::<u32>()))
 }

@@ -70,7 +70,8 @@ const _: () = assert!(
     "a deletion that has waited for the lock would have too old a timestamp"
 );
 const _: () = assert!(
-    WRITE_LIFETIME_MARGIN.as_millis() > ACKNOWLEDGEMENT_MARGIN.as_millis() + (BACKDATING_MS + SKEW_TOLERANCE_MS) as u128,
+    WRITE_LIFETIME_MARGIN.as_millis()
+        > ACKNOWLEDGEMENT_MARGIN.as_millis() + (BACKDATING_MS + SKEW_TOLERANCE_MS) as u128,
     "a transaction that has missed an acknowledged write could get a later timestamp"
 );
 const _: () = assert!(

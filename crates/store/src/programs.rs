@@ -108,7 +108,8 @@ impl Snapshot {
     /// # Errors
     /// Fails with the keys that have to be read first, if any are missing from the snapshot.
     pub fn read<'k>(&self, keys: impl IntoIterator<Item = &'k Bytes>) -> Result<Vec<Object>, Vec<Bytes>> {
-        let (mut objects, mut missing) = (Vec::new(), Vec::new());
+        let mut objects = Vec::new();
+        let mut missing = Vec::new();
         for key in keys {
             match self.objects.get(key) {
                 Some(object) => objects.push(object),

@@ -164,7 +164,8 @@ impl ObjectBounds {
     /// # Errors
     /// Fails with [`Refusal::TooLarge`] if the object exceeds its limit.
     pub fn check(&self, object: &Object) -> Result<(), Refusal> {
-        let (siblings, bytes) = (object.sibling_count(), object.encoded_len());
+        let siblings = object.sibling_count();
+        let bytes = object.encoded_len();
         let bytes_max =
             if siblings > 0 { self.string_bytes_max.saturating_mul(siblings) } else { self.collection_bytes_max };
         if bytes > bytes_max {

@@ -116,7 +116,8 @@ impl<'a> Assigner<'a> {
     /// fewest unowned neighbours. If they make up less than 1/(8n) of `remaining`, the round is drawn from all of `remaining`
     /// instead, to avoid a long series of small rounds.
     fn next_round(&self, remaining: &[usize]) -> (Vec<usize>, Vec<usize>) {
-        let (q, n) = (self.problem.q(), self.problem.rule.n);
+        let q = self.problem.q();
+        let n = self.problem.rule.n;
         let unowned_neighbours = |p: usize| {
             let steps = (1..n.min(q)).flat_map(|step| [step, q - step]);
             steps.filter(|step| self.owners[(p + step) % q] == UNOWNED).count()
@@ -139,7 +140,8 @@ impl<'a> Assigner<'a> {
     /// Splits the partitions into a subset whose elements are at least `distance` apart, and the rest.
     fn split_apart(&self, partitions: &[usize], distance: usize) -> (Vec<usize>, Vec<usize>) {
         let q = self.problem.q();
-        let (mut round, mut later) = (Vec::new(), Vec::new());
+        let mut round = Vec::new();
+        let mut later = Vec::new();
         let mut last: Option<usize> = None;
         for &p in partitions {
             let from_last = last.map_or(q, |last| (p + q - last) % q);

@@ -29,7 +29,8 @@ pub(super) struct Crowding {
 impl Crowding {
     pub(super) fn new(problem: &Problem) -> Self {
         let members_by_zone = &problem.fair.zones;
-        let (n, zone_count) = (problem.rule.n, members_by_zone.len());
+        let n = problem.rule.n;
+        let zone_count = members_by_zone.len();
         let mut near_max = Vec::new();
         // Every zone gets `per_zone` replicas of each partition. That number is 0 if there are too many zones for each to get one.
         let has_more_zones_than_replicas = problem.rule.per_zone == 0;

@@ -28,7 +28,8 @@ fn member_deficit(fair: &FairShares, lists: &[Vec<DenseId>]) -> usize {
     let load_min = |member: usize| fair.load_min(member);
     let mut deficit: usize =
         (0..current_load.len()).map(|member| load_min(member).saturating_sub(current_load[member])).sum();
-    let (mut unassigned, mut free_left) = (fair.rule.n * fair.q, 0);
+    let mut unassigned = fair.rule.n * fair.q;
+    let mut free_left = 0;
     for (members, &(zone_min, zone_max)) in fair.zones.iter().zip(&fair.zone_bounds) {
         let members_min: usize = members.iter().map(|&member| load_min(member)).sum();
         let free: usize = members

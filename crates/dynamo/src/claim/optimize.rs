@@ -23,7 +23,8 @@ pub(super) fn optimize(layout: &mut Layout<'_>, seed: u64) {
     // Also limit the *work*: the number of partitions that walks visit. If owners are badly spaced, walks are long and exchanges can
     // fix little.
     let work_max = layout.work() + 20 * stall_max * n * n;
-    let (mut best_cost, mut stalled) = (layout.cost(), 0);
+    let mut best_cost = layout.cost();
+    let mut stalled = 0;
     while layout.cost() > 0 && stalled < stall_max && layout.work() < work_max {
         search.attempt(layout);
         stalled += 1;
@@ -114,7 +115,8 @@ impl LocalSearch {
 
     /// Samples an exchange that gives partition `p` a different owner.
     fn exchange(&mut self, layout: &Layout<'_>, p: usize) -> Option<Exchange> {
-        let (owner, old) = (layout.owners()[p], layout.problem.old[p]);
+        let owner = layout.owners()[p];
+        let old = layout.problem.old[p];
         if !self.reassigned.contains(p) {
             // `p` is still with its old owner. Find a partition that this owner has lost and give it back. In exchange, give `p` to
             // the member that had taken that partition.

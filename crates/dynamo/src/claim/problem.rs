@@ -92,7 +92,8 @@ impl Problem {
                 || (is_exclusive && other != UNOWNED && domain[other as usize] == domain[member as usize])
         };
         (1..=distance.min(q - 1)).all(|step| {
-            let (after, before) = ((p + step) % q, (p + q - step) % q);
+            let after = (p + step) % q;
+            let before = (p + q - step) % q;
             !conflicts(owners[after]) && !conflicts(owners[before])
         })
     }

@@ -67,7 +67,8 @@ pub fn target_lists(ring: &Ring) -> Vec<Vec<MemberIndex>> {
 
 /// Rejects a desired ring that is impossible.
 pub(super) fn check(desired: &DesiredRing) -> Result<(), MoveError> {
-    let (members, n) = (desired.members.len(), desired.quorums.n);
+    let members = desired.members.len();
+    let n = desired.quorums.n;
     if n == 0 {
         return Err(MoveError::NoReplicas);
     }

@@ -30,7 +30,8 @@ pub(super) fn postpone(ring: &Ring, reports: &Reports, wanted: &[Vec<MemberIndex
     let is_paced = reports.values().all(|report| report.epoch == 0 || !report.partition_bytes.is_empty());
     let may_wait = |partition: usize| is_paced && !wave.has_lost_replica(partition);
     let with = |decision| -> Vec<usize> { (0..decisions.len()).filter(|&at| decisions[at] == decision).collect() };
-    let (mut steps, starts) = (with(Decision::SwitchReads), wave.by_urgency(with(Decision::Start)));
+    let mut steps = with(Decision::SwitchReads);
+    let starts = wave.by_urgency(with(Decision::Start));
     let [copying, stalled, filled] =
         [State::Copying, State::Stalled, State::Filled].map(|state| wave.bytes_in(state, decisions));
     let reaches = |totals: &BTreeMap<MemberIndex, u64>, waves: u64, member| {
@@ -85,7 +86,8 @@ struct Wave<'a> {
 impl Wave<'_> {
     /// Returns the members that must copy a partition before its desired list can serve reads.
     fn receivers(&self, partition: usize) -> impl Iterator<Item = MemberIndex> {
-        let (serving, wanted) = (&self.ring.partitions[partition].preference, &self.wanted[partition]);
+        let serving = &self.ring.partitions[partition].preference;
+        let wanted = &self.wanted[partition];
         wanted.iter().copied().filter(move |&member| must_sync(serving, wanted, member))
     }
 
@@ -139,9 +141,11 @@ impl Wave<'_> {
         };
         let stored =
             |member| report_of(self.ring, self.reports, member).map_or(u64::MAX, |report| report.serving_bytes);
-        let (mut remaining, mut ranked) = (BTreeMap::new(), BTreeSet::new());
+        let mut remaining = BTreeMap::new();
+        let mut ranked = BTreeSet::new();
         for partition in partitions {
-            let (serving, wanted) = (&self.ring.partitions[partition].preference, &self.wanted[partition]);
+            let serving = &self.ring.partitions[partition].preference;
+            let wanted = &self.wanted[partition];
             let mut fullest = 0;
             for &donor in serving.iter().filter(|member| !wanted.contains(member)) {
                 let bytes = remaining.entry(donor).or_insert_with(|| stored(donor));

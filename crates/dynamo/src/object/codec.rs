@@ -87,7 +87,8 @@ impl Object {
     /// Encodes the object into a new buffer.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        let (mut bytes, structured) = (BytesMut::with_capacity(self.encoded_len()), self.is_structured());
+        let mut bytes = BytesMut::with_capacity(self.encoded_len());
+        let structured = self.is_structured();
         bytes.put_u8(if structured { VERSION_STRUCTURED } else { VERSION });
         put_varint(&mut bytes, self.entries.len() as u64);
         for entry in &self.entries {
@@ -328,7 +329,8 @@ pub(crate) fn put_varint(bytes: &mut impl BufMut, mut number: u64) {
         return bytes.put_u8(number as u8);
     }
     // One write is cheaper than one for each byte.
-    let (mut encoded, mut last) = ([0; VARINT_BYTES_MAX], 0);
+    let mut encoded = [0; VARINT_BYTES_MAX];
+    let mut last = 0;
     while number >= 0x80 {
         encoded[last] = number as u8 | 0x80;
         (number, last) = (number >> 7, last + 1);

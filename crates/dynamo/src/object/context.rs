@@ -115,7 +115,8 @@ impl Context {
     /// Fails with [`ContextError`] for any other input, or if the input exceeds the size limit.
     pub fn decode(bytes: &[u8]) -> Result<Self, ContextError> {
         if bytes.len() > Self::BYTES_MAX {
-            let (bytes, bytes_max) = (bytes.len(), Self::BYTES_MAX);
+            let bytes = bytes.len();
+            let bytes_max = Self::BYTES_MAX;
             return Err(ContextError::TooLong { bytes, bytes_max });
         }
         Self::decode_from_peer(bytes)

@@ -24,9 +24,11 @@ impl Object {
     #[must_use]
     pub fn show(&self, after: &Context, now_ms: u64, mut accepts: impl FnMut(&Value) -> bool) -> Shown<'_> {
         let is_current = self.is_current();
-        let (mut shown, mut covered) = (Shown::default(), Vec::with_capacity(self.entries.len()));
+        let mut shown = Shown::default();
+        let mut covered = Vec::with_capacity(self.entries.len());
         for entry @ &Entry { actor, .. } in &self.entries {
-            let (mut counter, mut has_current) = (entry.replaced(), false);
+            let mut counter = entry.replaced();
+            let mut has_current = false;
             // A context cannot skip an event, so take the oldest first.
             for value in entry.values.iter().rev() {
                 let dot = Dot { actor, counter: counter + 1 };

@@ -113,7 +113,8 @@ impl Object {
 
     /// Returns the latest overwrite among the siblings, and the latest blind one.
     pub(super) fn latest_overwrites(&self) -> [Option<(Hlc, Dot)>; 2] {
-        let (mut latest, mut latest_blind) = (None, None);
+        let mut latest = None;
+        let mut latest_blind = None;
         for (dot, value) in self.siblings().filter(|(_, value)| value.is_overwrite) {
             latest = latest.max(Some((value.timestamp, dot)));
             latest_blind = latest_blind.max(dot.actor.is_blind().then_some((value.timestamp, dot)));
@@ -223,8 +224,8 @@ impl Object {
         }
         let without_values =
             |&Entry { actor, counter, .. }: &Entry| Entry { actor, counter, values: Values::new() };
-        let (entries, replaced_at) =
-            (self.entries.iter().map(without_values), self.replaced_at.max(value.timestamp));
+        let entries = self.entries.iter().map(without_values);
+        let replaced_at = self.replaced_at.max(value.timestamp);
         let mut object = Self { entries: entries.collect(), replaced_at, ..Self::default() };
         object.record_event(actor, value.timestamp).values.push(value);
         object

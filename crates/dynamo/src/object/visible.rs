@@ -222,7 +222,8 @@ impl<'a> Visible<'a> {
 
     /// Returns the fields and values of a hash that is stored in cells, in ascending order. Empty for any other key.
     pub fn fields(&self) -> impl Iterator<Item = (&'a Bytes, Bytes)> + use<'a> {
-        let (object, is_hash_in_cells) = (self.object, self.kind == Kind::Hash && !self.is_single_value);
+        let object = self.object;
+        let is_hash_in_cells = self.kind == Kind::Hash && !self.is_single_value;
         let cells = object.cells.of(CellKind::Field).filter(move |_| is_hash_in_cells);
         cells.filter_map(|cell| field_value(cell, object.replaced_at).map(|value| (&cell.name, value)))
     }

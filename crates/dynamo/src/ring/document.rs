@@ -133,7 +133,9 @@ pub fn from_json(json: &[u8]) -> Result<Ring, DocumentError> {
         return Err(DocumentError::Level(level));
     }
     let copy_bytes_per_second = document.copy_bytes_per_second.unwrap_or(COPY_BYTES_PER_SECOND);
-    let (n, r, w) = (document.n, document.r, document.w);
+    let n = document.n;
+    let r = document.r;
+    let w = document.w;
     if n == 0 || r == 0 || w == 0 || r > n || w > n {
         return Err(DocumentError::Quorums { n, r, w });
     }
@@ -201,7 +203,8 @@ fn check_list(
 }
 
 fn placement_to_text(placement: &Placement) -> String {
-    let (preference, epoch) = (list_to_text(&placement.preference), placement.epoch);
+    let preference = list_to_text(&placement.preference);
+    let epoch = placement.epoch;
     match &placement.pending {
         None => format!("{preference} @{epoch}"),
         Some(pending) => {

@@ -82,7 +82,8 @@ impl Record {
     /// Fails with [`CodecError`] for any other input.
     pub fn decode(encoded: Bytes) -> Result<Self, CodecError> {
         decode_all(encoded, |reader| {
-            let (promised, decided) = (read_ballot(reader)?, reader.flag()?);
+            let promised = read_ballot(reader)?;
+            let decided = reader.flag()?;
             Ok(Self { promised, decided, accepted: read_optional(reader, read_proposal)? })
         })
     }
@@ -292,8 +293,11 @@ fn put_proposal(out: &mut BytesMut, proposal: &Proposal) {
 }
 
 fn read_proposal(reader: &mut Input) -> Result<Proposal, CodecError> {
-    let (ballot, number, placement_epoch) = (read_ballot(reader)?, reader.varint()?, reader.varint()?);
-    let (id, items) = (read_batch_id(reader)?, read_items(reader)?);
+    let ballot = read_ballot(reader)?;
+    let number = reader.varint()?;
+    let placement_epoch = reader.varint()?;
+    let id = read_batch_id(reader)?;
+    let items = read_items(reader)?;
     let (receipts, tag) = match reader.byte()? {
         RECEIPTS_TAG => {
             let receipts = Some(reader.bytes()?).filter(|receipts| !receipts.is_empty());

@@ -40,7 +40,8 @@ pub fn create(base: &[u8], object: &[u8]) -> Option<Bytes> {
     put_varint(&mut patch, object.len() as u64);
     patch.put_u64_le(xxh3_64(object));
     put_varint(&mut patch, suffix as u64);
-    let (mut dictionaries, mut changed_blocks) = (base[..base.len() - suffix].chunks(BLOCK_BYTES), 0);
+    let mut dictionaries = base[..base.len() - suffix].chunks(BLOCK_BYTES);
+    let mut changed_blocks = 0;
     for block in object[..object.len() - suffix].chunks(BLOCK_BYTES) {
         match dictionaries.next().unwrap_or_default() {
             dictionary if dictionary == block => put_bytes(&mut patch, &[]),
@@ -70,13 +71,15 @@ pub fn apply(base: &[u8], patch: &Bytes) -> Option<Bytes> {
     reader.byte().ok().filter(|&marker| marker == MARKER)?;
     let length =
         usize::try_from(reader.varint().ok()?).ok().filter(|&length| length <= base.len() * GROWTH_MAX)?;
-    let (hash, suffix) = (reader.fixed_u64().ok()?, usize::try_from(reader.varint().ok()?).ok()?);
+    let hash = reader.fixed_u64().ok()?;
+    let suffix = usize::try_from(reader.varint().ok()?).ok()?;
     let (base, base_suffix) = base.split_at(base.len().checked_sub(suffix)?);
     let mut object = Vec::with_capacity(length);
     object.resize(length.checked_sub(suffix)?, 0);
     let mut dictionaries = base.chunks(BLOCK_BYTES);
     for block in object.chunks_mut(BLOCK_BYTES) {
-        let (compressed, dictionary) = (reader.bytes().ok()?, dictionaries.next().unwrap_or_default());
+        let compressed = reader.bytes().ok()?;
+        let dictionary = dictionaries.next().unwrap_or_default();
         if compressed.is_empty() && dictionary.len() == block.len() {
             block.copy_from_slice(dictionary);
         } else if decompress_into_with_dict(&compressed, block, dictionary).ok()? != block.len() {

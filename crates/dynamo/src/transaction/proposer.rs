@@ -155,7 +155,8 @@ impl Proposer {
         let must_fence = fencing == Fencing::Immediate;
         let quorum = ReadQuorum::new(&lists.reading.0, lists.reading.1);
         let phase = Phase::TakingOver { quorum, found: None, accepted_by: Members::new(), must_fence };
-        let (differing, found_receipts) = (Vec::new(), Bytes::new());
+        let differing = Vec::new();
+        let found_receipts = Bytes::new();
         Self { lists, ballot, proposal_count: 0, last_decided: None, differing, found_receipts, round: 0, phase }
     }
 
@@ -307,8 +308,11 @@ impl Proposer {
 
     /// Builds the batch that follows the last decided one.
     fn next_batch(&self, NewBatch { items, previous_writes, receipts }: NewBatch) -> Proposal {
-        let (ballot, number, placement_epoch) = (self.ballot, self.proposal_count + 1, self.lists.placement_epoch);
-        let (id, previous_batch) = (BatchId { ballot, number }, self.last_decided_id());
+        let ballot = self.ballot;
+        let number = self.proposal_count + 1;
+        let placement_epoch = self.lists.placement_epoch;
+        let id = BatchId { ballot, number };
+        let previous_batch = self.last_decided_id();
         Proposal {
             ballot,
             number,
@@ -332,8 +336,11 @@ impl Proposer {
     /// from the leader's local copies.
     fn propose_batch(&mut self, batch: Proposal, required_acks: usize, local: Option<LocalBatch>) -> BatchId {
         self.proposal_count += 1;
-        let (ballot, number, placement_epoch) = (self.ballot, self.proposal_count, self.lists.placement_epoch);
-        let (id, proposal) = (batch.id, Proposal { ballot, number, placement_epoch, ..batch });
+        let ballot = self.ballot;
+        let number = self.proposal_count;
+        let placement_epoch = self.lists.placement_epoch;
+        let id = batch.id;
+        let proposal = Proposal { ballot, number, placement_epoch, ..batch };
         let quorum = WriteQuorum::strict(&self.lists.accept_quorums(required_acks, |list| list.preferred));
         self.start_round(Phase::Proposing { quorum, required_acks, proposal, local });
         id
@@ -523,7 +530,8 @@ impl Proposer {
                 Step::Read(local_copies.into_iter().map(|copy| copy.item.key).zip(objects).collect())
             }
             Phase::Proposing { quorum, proposal, .. } => {
-                let (id, acceptances) = (proposal.id, Acceptances { by: quorum.acknowledged(), round });
+                let id = proposal.id;
+                let acceptances = Acceptances { by: quorum.acknowledged(), round };
                 if proposal.condition.is_none() {
                     return self.record_decision(proposal, acceptances);
                 }

@@ -176,7 +176,8 @@ fn encode(receipts: &[Receipt], now_ms: i64) -> Bytes {
 }
 
 fn decode(encoded: Bytes, now_ms: i64) -> Result<Vec<Receipt>, CodecError> {
-    let (mut reader, mut receipts) = (Reader::new(encoded), Vec::<Receipt>::new());
+    let mut reader = Reader::new(encoded);
+    let mut receipts = Vec::<Receipt>::new();
     while !reader.is_at_end() {
         let id = TransactionId { sender: reader.fixed_u64()?, sequence: reader.varint()? };
         let age_ms = i64::try_from(reader.varint()?).map_err(|_| CodecError::NotCanonical)?;

@@ -34,7 +34,8 @@ impl WriteAttempt<'_> {
         };
         let expiry = Expiry::At(write.expires_at_ms);
         let change = Change::Replace { bytes, expiry, only: Condition::Always, read: false };
-        let (keys, transaction) = ([key.clone()], Transaction::change(change, options));
+        let keys = [key.clone()];
+        let transaction = Transaction::change(change, options);
         let transaction = coordinator.quorum.retry_on_new_ring(|| async {
             match coordinator.transactions.try_transaction(&keys, &transaction, Some(timestamps)).await {
                 // Leave this retry loop, so that the whole write restarts.

@@ -45,7 +45,8 @@ impl WriteAttempt<'_> {
     /// Coordinates a deletion as the first reachable replica of its key. If it declines, nothing was written.
     pub(super) async fn delete(&self) -> Result<StepResult, AttemptError> {
         let Self { coordinator, key, timestamps, .. } = *self;
-        let (replica, mode) = (&coordinator.quorum.replica, timestamps.local_mode());
+        let replica = &coordinator.quorum.replica;
+        let mode = timestamps.local_mode();
         let not_found =
             |timestamp| StepResult::Written(Written { timestamp, context: Context::default(), existed: false });
         for _ in 0..ATTEMPTS_MAX {

@@ -60,12 +60,13 @@ impl Coordinator {
             // `TRANSFERS` is the internal database for data in transit between hash slots.
             None => candidate.is_client_database() || candidate == Database::TRANSFERS,
         };
-        let (id, limits) = (rand::random(), &self.quorum.limits);
+        let id = rand::random();
+        let limits = &self.quorum.limits;
         let announcement = AnnounceFlush { id, database: database.map(|database| database.number().into()) };
         // Use half the timeout of the second phase, because transactions stay blocked while this phase waits for a hung node.
         let announced = self.broadcast(&Operation::AnnounceFlush(announcement), limits.replica_timeout).await?;
-        let (majorities, cutoff) =
-            (self.check_majorities(&announced), Cutoff::from_clocks(announced.clocks.values().copied().collect()));
+        let majorities = self.check_majorities(&announced);
+        let cutoff = Cutoff::from_clocks(announced.clocks.values().copied().collect());
         // Such a cutoff would advance all clocks to it, and no tombstone would be collected until then.
         let is_distant =
             limits.guards_clock && cutoff.timestamp > self.quorum.replica.clock.now().plus_ms(Clock::DRIFT_MAX_MS);
@@ -102,7 +103,8 @@ impl Coordinator {
     /// of any one list overlaps that majority, so this function waits for only that many replies. If too few peers respond, the
     /// caller continues with the flushes that this node knows of.
     pub async fn catch_up_on_flushes(&self, installed: &InstalledRing) {
-        let (peers, is_me) = (&self.quorum.peers, |member: &&MemberIndex| installed.me == Some(**member));
+        let peers = &self.quorum.peers;
+        let is_me = |member: &&MemberIndex| installed.me == Some(**member);
         let is_up = |member: &&MemberIndex| peers.is_up(installed, **member);
         let half = |list: &[MemberIndex]| list.len().div_ceil(2);
         let mut lists = installed.view.ring().partitions.iter().map(|placement| &placement.preference);
@@ -123,8 +125,10 @@ impl Coordinator {
             let clock = timeout(wait_max, self.send_to_member(&installed, member, message.clone())).await;
             (member.index, clock.unwrap_or_else(|elapsed| Err(elapsed.to_string())))
         };
-        let (members, ranking) = (&installed.view.ring().members, self.quorum.peers.ranking());
-        let (mut responses, mut replies) = (Responses::default(), FuturesUnordered::new());
+        let members = &installed.view.ring().members;
+        let ranking = self.quorum.peers.ranking();
+        let mut responses = Responses::default();
+        let mut replies = FuturesUnordered::new();
         let is_optional = |member| ranking.is_unfit(member) && installed.me != Some(member);
         let mut awaited = members.iter().filter(|member| !is_optional(member.index)).count();
         for member in members {
@@ -198,7 +202,8 @@ impl Coordinator {
 
     /// Handles the first phase: blocks transactions, and returns this node's clock.
     pub fn handle_announce_flush(&self, AnnounceFlush { id, database }: AnnounceFlush) -> reply::Result {
-        let (replica, deadline) = (&self.quorum.replica, Instant::now() + forward_timeout(&self.quorum.limits));
+        let replica = &self.quorum.replica;
+        let deadline = Instant::now() + forward_timeout(&self.quorum.limits);
         replica.flushes.announced.announce(id, database.and_then(Database::from_number), deadline);
         reply::Result::Now(replica.clock.time_for_flush().0)
     }

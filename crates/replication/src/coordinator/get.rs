@@ -218,7 +218,8 @@ impl Coordinator {
     /// With zone-local reads, returns a healthy replica in this node's zone, unless the first replica is in that zone. A quorum of two
     /// still includes the first replica, which holds the read lease, and whose read times guide eviction.
     fn nearby_replica(&self, installed: &InstalledRing, list: &[MemberIndex]) -> Option<MemberIndex> {
-        let (me, peers) = (installed.me.filter(|_| self.quorum.limits.zone_local_reads)?, &self.quorum.peers);
+        let me = installed.me.filter(|_| self.quorum.limits.zone_local_reads)?;
+        let peers = &self.quorum.peers;
         let is_nearby = |member: MemberIndex| installed.view.are_in_same_zone(me, member);
         let is_healthy = |member| peers.by_index(member).is_some_and(|peer| peer.is_up() && !peer.is_unfit());
         peers.first_other_replica(list).filter(|&first| !is_nearby(first))?;
@@ -227,7 +228,8 @@ impl Coordinator {
 
     /// Reads a key locally if r is 1 or this node has a read lease. Returns `None` otherwise, or if the local copy is not usable.
     fn read_locally(&self, installed: &InstalledRing, key_read: &KeyRead) -> Option<Object> {
-        let (replica, permit) = (&self.quorum.replica, key_read.read_permit?);
+        let replica = &self.quorum.replica;
+        let permit = key_read.read_permit?;
         let lease_state = HolderState { epoch: installed.view.epoch(), mark: permit.mark() };
         if key_read.needed > 1
             && !(key_read.is_lease_eligible && self.quorum.has_lease(key_read.token.slot(), lease_state))

@@ -109,7 +109,10 @@ impl Coordinator {
         local: LocalRead<'_>,
     ) -> Result<Result<(Found, Option<HashedValue>), reply::Result>, ReplicaError> {
         let mut is_leased = false;
-        let (replica, mut objects, mut last_copy, mut bytes) = (&self.quorum.replica, Vec::new(), None, 0);
+        let replica = &self.quorum.replica;
+        let mut objects = Vec::new();
+        let mut last_copy = None;
+        let mut bytes = 0;
         for (index, read::Item { key, placement_epoch, requester_hash, .. }) in (0..).zip(&read.items) {
             if let Err(error) = self.quorum.limits.check_key(key) {
                 return Ok(Err(invalid_request(error)));
@@ -172,7 +175,8 @@ impl Coordinator {
         let Coordinate { after, until, timestamp, is_final, .. } = message;
         let timestamp_mode = TimestampMode::from(TimestampFields { after, until, timestamp, is_final });
         let (write, options) = write_from_message(message).map_err(invalid_request)?;
-        let (write, timestamps) = (&write, &Timestamps::received(timestamp_mode));
+        let write = &write;
+        let timestamps = &Timestamps::received(timestamp_mode);
         let written = async {
             self.quorum.replica.clock.wall.settled().await;
             let attempt = WriteAttempt { coordinator: self, installed, key, token, write, options, timestamps };
@@ -198,7 +202,8 @@ impl Coordinator {
                 }
                 (error, _) => error,
             })?;
-            let (timestamp, context) = (written.timestamp.0, written.context.encode());
+            let timestamp = written.timestamp.0;
+            let context = written.context.encode();
             Ok(Coordinated {
                 timestamp,
                 context,
@@ -212,7 +217,8 @@ impl Coordinator {
 }
 
 fn write_from_message(message: Coordinate) -> Result<(Write, Consistency), dynamo::object::ContextError> {
-    let (write_quorum, strict) = (decode_required_acks(message.required_acks), message.strict);
+    let write_quorum = decode_required_acks(message.required_acks);
+    let strict = message.strict;
     let options = Consistency { write: write_quorum, strict, ..Consistency::default() };
     let causality = match message.causality {
         Some(coordinate::Causality::Context(context)) => Causality::Context(Context::decode(&context)?),

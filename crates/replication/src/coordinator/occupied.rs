@@ -34,7 +34,8 @@ impl Coordinator {
                 .flatten()
                 .collect();
         bitmaps_by_node.insert(self.quorum.ring.incarnation(), self.quorum.replica.occupied_slots(database));
-        let (view, ring) = (&installed_ring.view, installed_ring.view.ring());
+        let view = &installed_ring.view;
+        let ring = installed_ring.view.ring();
         let mut occupied = vec![true; usize::from(SLOTS)];
         // A partition is a range of slots. `placement.preference` is its preference list: the nodes that store it.
         for (partition, placement) in (0..).zip(&ring.partitions) {
@@ -61,7 +62,8 @@ impl Coordinator {
 
     async fn request_occupied_slots(&self, peer: &Arc<Peer>, database: Option<Database>) -> Option<(Uuid, Bytes)> {
         // The request is not about any one key or partition.
-        let (no_key, no_placement_epoch) = (Bytes::new(), 0);
+        let no_key = Bytes::new();
+        let no_placement_epoch = 0;
         let database = database.map(|database| database.number().into());
         let request =
             peer.request(no_key, no_placement_epoch, Operation::OccupiedSlots(OccupiedSlots { database }));

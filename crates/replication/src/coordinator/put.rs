@@ -58,8 +58,8 @@ impl Coordinator {
     pub async fn write(&self, key: &Bytes, write: &Write, options: Consistency) -> Result<Written, RequestError> {
         let replica = &self.quorum.replica;
         replica.clock.wall.settled().await;
-        let (corrections, timestamps) =
-            (replica.clock.wall.corrections(), Timestamps::new(replica, &write.payload, None));
+        let corrections = replica.clock.wall.corrections();
+        let timestamps = Timestamps::new(replica, &write.payload, None);
         let installed = &self.quorum.installed()?;
         let token = installed.view.token(key);
         WriteAttempt { coordinator: self, installed, key, token, write, options, timestamps: &timestamps }
@@ -81,7 +81,8 @@ impl<'a> WriteAttempt<'a> {
 
     /// Returns the first step of a client's write.
     pub(super) fn first_step(&self) -> Step {
-        let (QuorumClient { replica, peers, .. }, route) = (&*self.coordinator.quorum, self.route());
+        let QuorumClient { replica, peers, .. } = &*self.coordinator.quorum;
+        let route = self.route();
         let may_coordinate = || replica.committer().has_disk_space() && !peers.diagnosis().is_dispensable;
         route.start(may_coordinate, || peers.first_replica(self.installed, &route.placement.preference))
     }
@@ -93,7 +94,9 @@ impl<'a> WriteAttempt<'a> {
         corrections: ClockCorrections,
         stored: Option<StoredWrite<'a>>,
     ) -> Result<Written, RequestError> {
-        let (quorum, timestamps, stored) = (&self.coordinator.quorum, self.timestamps, Mutex::new(stored));
+        let quorum = &self.coordinator.quorum;
+        let timestamps = self.timestamps;
+        let stored = Mutex::new(stored);
         let replica = &quorum.replica;
         let attempt = || async {
             let stored = stored.lock().take();
@@ -122,7 +125,8 @@ impl<'a> WriteAttempt<'a> {
         mut step: Step,
         mut stored: Option<StoredWrite<'_>>,
     ) -> Result<Written, AttemptError> {
-        let (installed, route) = (self.installed, self.route());
+        let installed = self.installed;
+        let route = self.route();
         let placement = route.placement;
         loop {
             let result = match step {
@@ -164,7 +168,8 @@ impl<'a> WriteAttempt<'a> {
         let Self { coordinator, installed, key, write, options, timestamps, .. } = *self;
         // A write with a causal context is never sent twice, because the second value would become a sibling of the first.
         let is_repeatable = write.causality == Causality::Overwrite;
-        let (message, repeatable) = (to_message(write, options), is_repeatable.then_some(timestamps));
+        let message = to_message(write, options);
+        let repeatable = is_repeatable.then_some(timestamps);
         let timeout = coordinator.quorum.limits.request_timeout;
         let forwarded = coordinator
             .quorum
@@ -306,7 +311,8 @@ impl<'a> WriteAttempt<'a> {
         let guard = coordinator.quorum.replica.grace_period_guard();
         let CoordinatedWrite { encoded, written, .. } =
             coordinator.quorum.replica.data.coordinate_blind(key, write, timestamp_mode)?;
-        let (no_local_copy, timestamped_at) = (None, Instant::now());
+        let no_local_copy = None;
+        let timestamped_at = Instant::now();
         let replication = self.replication(encoded, no_local_copy, guard);
         replication.start();
         replication.wait_for_quorum().await?;

@@ -104,7 +104,8 @@ impl Coordinator {
             .iter()
             .map(|&(index, shared)| Timestamps::new(replica, &writes[index].1.payload, shared))
             .collect();
-        let (mut grouped, others) = (Vec::with_capacity(group.len()), FuturesUnordered::new());
+        let mut grouped = Vec::with_capacity(group.len());
+        let others = FuturesUnordered::new();
         let complete = |index: usize, attempt, stored| {
             WriteAttempt::complete(attempt, corrections, stored).map(move |written| (index, written))
         };
@@ -141,7 +142,8 @@ impl Coordinator {
     /// cannot be read in time are ignored, so that writes stay available. For those keys, only the clock orders the writes.
     async fn newest_timestamp(&self, keys: Vec<Bytes>) -> Hlc {
         let majority = self.quorum.ring.with_current(|installed| installed.view.ring().quorums.n / 2 + 1);
-        let (options, mut newest) = (Consistency { read: majority, ..Consistency::default() }, None);
+        let options = Consistency { read: majority, ..Consistency::default() };
+        let mut newest = None;
         for keys in keys.chunks(OPERATIONS_MAX) {
             let read = timeout(self.quorum.limits.replica_timeout, self.read_all(keys.to_vec(), options));
             let Ok(objects) = read.await else { break };

@@ -24,10 +24,12 @@ impl Coordinator {
         values: &[Value],
         options: Consistency,
     ) -> Result<(), RequestError> {
-        let (quorum, replica) = (&self.quorum, &self.quorum.replica);
+        let quorum = &self.quorum;
+        let replica = &self.quorum.replica;
         replica.clock.wall.settled().await;
         // Backdate the values like the result of a transaction, so that a concurrent plain write is ordered after them.
-        let (now, context) = (replica.clock.now(), replaced.context());
+        let now = replica.clock.now();
+        let context = replaced.context();
         let earliest = replica.timestamper.earliest_timestamp(key, now).unwrap_or(now);
         let mut timestamp = earliest.max(replaced.max_timestamp().unwrap_or_default());
         let is_overwrite =
@@ -44,8 +46,11 @@ impl Coordinator {
             }
         }
         for part in parts.iter().rev() {
-            let (installed, guard, no_local_copy) = (quorum.installed()?, replica.grace_period_guard(), None);
-            let (target, object) = ((installed.view.token(key), key.clone()), part.encode());
+            let installed = quorum.installed()?;
+            let guard = replica.grace_period_guard();
+            let no_local_copy = None;
+            let target = (installed.view.token(key), key.clone());
+            let object = part.encode();
             let replication = Replication::new(quorum, &installed, target, object, options, no_local_copy, guard);
             replication.start();
             replication.wait_for_quorum().await?;

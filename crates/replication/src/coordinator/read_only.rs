@@ -26,7 +26,9 @@ impl Coordinator {
         let _guard = replica.grace_period_guard();
         let majority = Consistency::majority(self.quorum.installed()?.view.ring().quorums);
         // First pass: read the keys and run the program. Repeat while the program asks for keys that have not been read.
-        let (mut objects, mut unread, mut bytes) = (Arc::new(BTreeMap::new()), keys.to_vec(), 0);
+        let mut objects = Arc::new(BTreeMap::new());
+        let mut unread = keys.to_vec();
+        let mut bytes = 0;
         let mut reruns = RerunBudget::default();
         let reply = loop {
             for keys in unread.chunks(CONCURRENT_READS_MAX) {

@@ -36,9 +36,11 @@ impl Coordinator {
         responses: &Responses,
         options: Consistency,
     ) -> Result<bool, RequestError> {
-        let (view, peers) = (&installed.view, &self.quorum.peers);
+        let view = &installed.view;
+        let peers = &self.quorum.peers;
         let list = view.placement(partition).map_or(&[][..], |placement| &placement.preference);
-        let (got, need) = (responses.succeeded.len(), read_quorum_size(installed, list, options));
+        let got = responses.succeeded.len();
+        let need = read_quorum_size(installed, list, options);
         if got >= need {
             return Ok(true);
         }

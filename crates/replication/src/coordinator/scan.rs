@@ -88,7 +88,8 @@ impl Coordinator {
         };
         let mut unqueried = self.query_order(installed, &placement.preference).into_iter();
         let mut reads: FuturesUnordered<_> = unqueried.by_ref().take(needed).map(read).collect();
-        let (mut pages, mut responses) = (Vec::new(), Responses::default());
+        let mut pages = Vec::new();
+        let mut responses = Responses::default();
         loop {
             match timeout(HEDGE_DELAY, reads.next()).await {
                 Ok(Some((member, Ok(page)))) => {
@@ -120,7 +121,8 @@ impl Coordinator {
     fn query_order(&self, installed: &InstalledRing, replicas: &[MemberIndex]) -> Vec<MemberIndex> {
         let mut members = replicas.to_vec();
         members.rotate_left(replicas.iter().position(|member| installed.me == Some(*member)).unwrap_or(0));
-        let (peers, ranking) = (&self.quorum.peers, self.quorum.peers.ranking());
+        let peers = &self.quorum.peers;
+        let ranking = self.quorum.peers.ranking();
         members.sort_by_key(|&member| (!peers.is_up(installed, member), ranking.is_unfit(member)));
         members
     }
@@ -136,8 +138,8 @@ impl Coordinator {
         filter: &ScanFilter,
     ) -> Result<Page, ReplicaFailure> {
         let partition_count = installed.view.count();
-        let (first, last) =
-            (token::first_token(partition, partition_count), token::last_token(partition, partition_count));
+        let first = token::first_token(partition, partition_count);
+        let last = token::last_token(partition, partition_count);
         if installed.me == Some(member) {
             // Before the first page, wait until all acknowledged writes have reached the storage engine, which the scan reads.
             if after.is_none() {

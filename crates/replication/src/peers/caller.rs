@@ -101,7 +101,8 @@ impl Inbound {
 
     /// Returns the caller of the requests in a frame that has just been read.
     pub(super) fn caller_of(self: &Arc<Self>, frame: &Frame) -> Caller {
-        let (now, stream) = (Instant::now(), self.clone());
+        let now = Instant::now();
+        let stream = self.clone();
         Caller(Some(match frame.receiver_clock_us {
             NO_READING => Sent { stream, at: now, sender_reading: NO_READING },
             reading => {

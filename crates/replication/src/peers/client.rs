@@ -226,13 +226,15 @@ impl Peer {
     /// Sends a no-op request, and waits for the reply.
     pub(super) async fn ping(self: &Arc<Self>) -> PeerResult {
         // A read of no keys.
-        let (no_key, no_placement_epoch) = (Bytes::new(), 0);
+        let no_key = Bytes::new();
+        let no_placement_epoch = 0;
         self.request(no_key, no_placement_epoch, Operation::Read(Read::default())).await
     }
 
     /// Sends a no-op request without waiting, so that the peer either reports its delay, or is soon found to be down.
     pub(super) fn send_ping(self: &Arc<Self>) {
-        let (no_key, no_placement_epoch) = (Bytes::new(), 0);
+        let no_key = Bytes::new();
+        let no_placement_epoch = 0;
         let _ = self.send(no_key, no_placement_epoch, Operation::Read(Read::default()), drop);
     }
 
@@ -275,7 +277,8 @@ impl Peer {
     /// # Errors
     /// Fails as [`request`](Self::request) does.
     pub(crate) async fn request_until_suspected(self: &Arc<Self>, operation: Operation) -> PeerResult {
-        let (no_key, no_placement_epoch) = (Bytes::new(), 0);
+        let no_key = Bytes::new();
+        let no_placement_epoch = 0;
         tokio::select! {
             biased;
             response = self.request(no_key, no_placement_epoch, operation) => response,
@@ -492,7 +495,8 @@ async fn open(peer: &Peer, peers: &Peers) -> Result<Stream, StreamError> {
 
 async fn handshake(peer: &Peer, peers: &Peers, io: BoxedIo) -> Result<Stream, StreamError> {
     let (reader, writer) = tokio::io::split(io);
-    let (mut incoming, mut outgoing) = (FrameReader::new(reader), FrameWriter::new(writer));
+    let mut incoming = FrameReader::new(reader);
+    let mut outgoing = FrameWriter::new(writer);
     let epochs = peers.ring.watch();
     outgoing.write_preface();
     outgoing.add(&handshake_frame(&peers.ring, peer.incarnation))?;

@@ -105,7 +105,8 @@ impl Peers {
     pub fn guard_clock(self: Arc<Self>) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let _ = self.ring.watch().wait_for(|&epoch| epoch > 0).await;
-            let (clock, mut is_first) = (&self.replica.clock.wall, true);
+            let clock = &self.replica.clock.wall;
+            let mut is_first = true;
             if self.limits.guards_clock {
                 clock.await_vote(FIRST_POLL_TIMEOUT + POLL_TIMEOUT);
             }
@@ -120,10 +121,13 @@ impl Peers {
 
     /// Holds one vote, and applies its result. Returns whether the majority agrees with the system clock.
     async fn vote(&self, ring: &Ring, is_first: bool) -> bool {
-        let (clock, previous) = (&self.replica.clock.wall, self.clock_status());
+        let clock = &self.replica.clock.wall;
+        let previous = self.clock_status();
         let system = clock.measure_system_offset();
-        let (in_use, has_stepped) = (clock.offset().unwrap_or(system), clock.has_stepped(system));
-        let (mut vote, is_certain) = (Vote::new(system, in_use), previous.is_certain && !has_stepped);
+        let in_use = clock.offset().unwrap_or(system);
+        let has_stepped = clock.has_stepped(system);
+        let mut vote = Vote::new(system, in_use);
+        let is_certain = previous.is_certain && !has_stepped;
         let time_limit = if is_first { FIRST_POLL_TIMEOUT } else { POLL_TIMEOUT };
         let mut result = self.poll_clocks(ring, has_stepped, time_limit, &mut vote).await;
         if result.is_none() && (!is_certain || self.clock_status().was_cut_off) && self.limits.guards_clock {
@@ -169,8 +173,10 @@ impl Peers {
     ) -> Option<i64> {
         let others =
             ring.members.iter().filter(|member| !member.gone && member.incarnation != self.ring.incarnation());
-        let (clock, mut voters) = (&self.replica.clock.wall, others.clone().count() + 1);
-        let (sent, mut replies) = (clock.monotonic(), FuturesUnordered::new());
+        let clock = &self.replica.clock.wall;
+        let mut voters = others.clone().count() + 1;
+        let sent = clock.monotonic();
+        let mut replies = FuturesUnordered::new();
         let request = ReadClock { has_stepped, wants_confirmed: false };
         for peer in others.filter_map(|member| self.by_incarnation(member.incarnation)) {
             replies.push(async move { read_clock(&peer, request, time_limit).await });
@@ -187,7 +193,8 @@ impl Peers {
     }
 
     async fn confirmed_time_of_any_peer(&self) -> Option<RangeInclusive<i64>> {
-        let (sent, mut replies) = (self.replica.clock.wall.monotonic(), FuturesUnordered::new());
+        let sent = self.replica.clock.wall.monotonic();
+        let mut replies = FuturesUnordered::new();
         let request = ReadClock { has_stepped: false, wants_confirmed: true };
         for peer in self.all().into_iter().filter(|peer| peer.is_up() && peer.hello().supports_ranking) {
             replies.push(async move { read_clock(&peer, request, POLL_TIMEOUT).await });

@@ -117,7 +117,8 @@ impl PeerService {
             sent_ring_epoch: AtomicU64::new(0),
             inbound: Inbound::new(self.peers.clock, closed.child_token()),
         };
-        let (inbound, _close_on_return) = (session.inbound.closed.clone(), closed.drop_guard());
+        let inbound = session.inbound.closed.clone();
+        let _close_on_return = closed.drop_guard();
         // The `WriteBudget` bounds this channel.
         let (writes_tx, writes_rx) = mpsc::unbounded_channel();
         // Spawn these futures instead of selecting on them, so that a write error cannot cancel `run` halfway through a frame.
@@ -127,7 +128,8 @@ impl PeerService {
         tokio::spawn(session.run(incoming, idle_mode, writes_tx));
         // Send the times of the latest `FLUSHDB`s with the replies. A sender that missed a flush could otherwise return flushed
         // values that it reads from this node, or compute new values from them.
-        let (replica, mut sent_flush_version) = (&self.peers.replica, 0);
+        let replica = &self.peers.replica;
+        let mut sent_flush_version = 0;
         let mut standing = self.peers.own_standing.subscribe();
         standing.mark_changed();
         let complete = |frame| Frame {
@@ -150,7 +152,8 @@ impl PeerService {
             .as_ref()
             .ok_or_else(|| Status::invalid_argument("the first frame is not a handshake"))?;
         let ring = &self.peers.ring;
-        let (ours, theirs) = (ring.cluster(), uuid_from("cluster", &hello.cluster)?);
+        let ours = ring.cluster();
+        let theirs = uuid_from("cluster", &hello.cluster)?;
         if theirs == ours {
             let is_intended_recipient =
                 hello.receiver.is_empty() || uuid_from("receiver", &hello.receiver)? == ring.incarnation();
@@ -186,7 +189,8 @@ impl PeerService {
             incarnation == self.peers.ring.incarnation()
                 || self.peers.by_incarnation(incarnation).is_some_and(is_linked_or_down)
         };
-        let (members, deadline) = (&installed.view.ring().members, Instant::now() + PEERS_WAIT_MAX);
+        let members = &installed.view.ring().members;
+        let deadline = Instant::now() + PEERS_WAIT_MAX;
         while Instant::now() < deadline && !members.iter().all(|member| is_settled(member.incarnation)) {
             tokio::time::sleep(PEERS_POLL_INTERVAL).await;
         }
@@ -222,11 +226,14 @@ impl Session {
         idle_mode: IdleMode,
         writes_tx: mpsc::UnboundedSender<PendingWrites>,
     ) {
-        let (_close_on_return, session) = (self.inbound.closed.clone().drop_guard(), self);
+        let _close_on_return = self.inbound.closed.clone().drop_guard();
+        let session = self;
         // Each frame with unfinished requests holds a clone of `outstanding`.
-        let (budget, outstanding) = (WriteBudget::new(session.peers.clone()), Arc::new(()));
+        let budget = WriteBudget::new(session.peers.clone());
+        let outstanding = Arc::new(());
         let mut heartbeats = session.peers.ticker.ticks(HEARTBEAT_INTERVAL, idle_mode.heartbeat_interval());
-        let (stream_started, mut idle_timeout) = (Instant::now(), IdleTimeout::new(idle_mode));
+        let stream_started = Instant::now();
+        let mut idle_timeout = IdleTimeout::new(idle_mode);
         let mut is_receiving_parts = false;
         loop {
             let has_outstanding = || is_receiving_parts || Arc::strong_count(&outstanding) > 1;
@@ -330,7 +337,8 @@ impl Session {
 
     /// Returns a frame that the caller is about to send.
     fn empty_frame(&self) -> Frame {
-        let (epoch, leaving) = (self.peers.ring.epoch(), self.peers.is_leaving());
+        let epoch = self.peers.ring.epoch();
+        let leaving = self.peers.is_leaving();
         Frame { epoch, leaving, clock_us: self.inbound.record_sent(), ..Frame::default() }
     }
 
@@ -376,8 +384,11 @@ impl Session {
         writes_tx: &mpsc::UnboundedSender<PendingWrites>,
         frame_guard: &FrameGuard,
     ) {
-        let (mut done, mut done_bytes) = (Vec::new(), 0);
-        let (mut committing, mut waiting_writes, mut waiting_non_writes) = (Vec::new(), Vec::new(), Vec::new());
+        let mut done = Vec::new();
+        let mut done_bytes = 0;
+        let mut committing = Vec::new();
+        let mut waiting_writes = Vec::new();
+        let mut waiting_non_writes = Vec::new();
         let mut slice_start = None;
         for request in requests {
             if matches!(&request.operation, Some(Operation::Read(read)) if !read.command.is_empty())
@@ -387,7 +398,8 @@ impl Session {
                 tokio::task::yield_now().await;
                 (done_bytes, slice_start) = (0, Some(Instant::now()));
             }
-            let (id, is_write) = (request.id, is_write(&request));
+            let id = request.id;
+            let is_write = is_write(&request);
             let mut handled = self.handler.clone().handle(request, frame_guard.caller.clone());
             // The frame bounds this work. Once the task's budget is used up, each request would have to wait in another task.
             match unconstrained(&mut handled).now_or_never() {

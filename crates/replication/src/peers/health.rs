@@ -109,7 +109,8 @@ impl PeerHealth {
 
     /// Whether the peer is currently not suspected.
     pub(super) fn is_alive(&self) -> bool {
-        let (now, (detector, idle)) = (self.started.elapsed(), *self.state.lock());
+        let now = self.started.elapsed();
+        let (detector, idle) = *self.state.lock();
         let silent = match idle {
             IdleMode::Normal => detector.silent_for(now),
             IdleMode::Slow => detector.silent_while_outstanding(now),
@@ -148,7 +149,8 @@ impl IdleTimeout {
         let started = Instant::now();
         // If a check is more than `lateness_max` late, `SilenceTimer` assumes that this process was paused, and restarts
         // the timeout.
-        let (lateness_max, now) = (HEARTBEAT_INTERVAL, Duration::ZERO);
+        let lateness_max = HEARTBEAT_INTERVAL;
+        let now = Duration::ZERO;
         let silence = SilenceTimer::new(SILENCE_MAX, idle.silence_max(), lateness_max, now);
         Self { started, silence, timer: Box::pin(sleep_until(started + idle.silence_max())) }
     }

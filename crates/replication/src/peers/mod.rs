@@ -321,7 +321,8 @@ impl Peers {
         let others = members.iter().cycle().skip(own_index).take(members.len());
         for member in others.filter(|member| member.incarnation != self.ring.incarnation()) {
             peers.entry(member.incarnation).or_insert_with(|| {
-                let (outstanding_bytes, closed) = (self.outstanding_bytes.clone(), self.shutdown.child_token());
+                let outstanding_bytes = self.outstanding_bytes.clone();
+                let closed = self.shutdown.child_token();
                 let peer = Peer::new(member, &self.limits, outstanding_bytes, closed);
                 tokio::spawn(client::run(peer.clone(), self.clone()));
                 peer
@@ -339,7 +340,8 @@ impl Peers {
     /// Sends a request to every connected peer, but does not wait for slow ones: see [`Peer::is_awaited`].
     pub async fn broadcast_without_delay(&self, operation: &Operation) -> Vec<reply::Result> {
         let requests = self.all().into_iter().filter(|peer| peer.is_connected()).map(|peer| async move {
-            let (no_key, no_placement_epoch) = (Bytes::new(), 0);
+            let no_key = Bytes::new();
+            let no_placement_epoch = 0;
             if !peer.is_awaited() {
                 let _ = peer.send(no_key, no_placement_epoch, operation.clone(), drop);
                 return None;
@@ -358,7 +360,8 @@ impl Peers {
     ) -> Vec<reply::Result> {
         let peers = self.all();
         let requests = peers.iter().filter(|peer| peer.is_up() && is_recipient(peer)).map(|peer| {
-            let (no_key, no_placement_epoch) = (Bytes::new(), 0);
+            let no_key = Bytes::new();
+            let no_placement_epoch = 0;
             let request = peer.request(no_key, no_placement_epoch, operation.clone());
             async { tokio::time::timeout(self.limits.replica_timeout, request).await.ok()?.ok() }
         });

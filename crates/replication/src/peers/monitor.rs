@@ -86,7 +86,8 @@ impl Peers {
     /// Updates the diagnosis and the [load](super::load) after each sample, until the future is dropped.
     pub fn monitor(self: Arc<Self>, mut clients: Box<dyn Clients>) -> BoxFuture<'static, ()> {
         Box::pin(async move {
-            let (mut monitor, started) = (Monitor::default(), Instant::now());
+            let mut monitor = Monitor::default();
+            let started = Instant::now();
             loop {
                 let due = self.ticker.next_tick(SAMPLE_INTERVAL, Instant::now());
                 sleep_until(due).await;
@@ -132,8 +133,10 @@ impl Monitor {
             (self.ping, self.round_trip) = (None, Duration::ZERO);
         }
         self.measure_round_trip(peers).await;
-        let (committer, reader) = (peers.replica.committer(), peers.replica.reader());
-        let (commits, reads) = (self.commits.sample(committer.latency()), self.reads.sample(reader.latency()));
+        let committer = peers.replica.committer();
+        let reader = peers.replica.reader();
+        let commits = self.commits.sample(committer.latency());
+        let reads = self.reads.sample(reader.latency());
         if !commits.last.is_zero() {
             self.load.commit_time = commits.last;
         }
@@ -175,7 +178,8 @@ impl Monitor {
         if self.round_trip <= DELAY_TOLERATED && !is_waiting() {
             return self.round_trip = Duration::ZERO;
         }
-        let (peers, started) = (peers.clone(), Instant::now());
+        let peers = peers.clone();
+        let started = Instant::now();
         self.ping = Some(AbortOnDropHandle::new(tokio::spawn(async move {
             peers.can_reach_any_peer().await;
             started.elapsed().min(SUSPECTED_AFTER)
@@ -183,11 +187,14 @@ impl Monitor {
     }
 
     fn diagnose(&mut self, peers: &Peers, installed: &InstalledRing, now: Duration) -> Diagnosis {
-        let (ring, is_unconfirmed) = (installed.view.ring(), peers.clock_status().is_unconfirmed);
-        let (delay, commit_age) = (self.fitness.delay(), self.commits.stalled_for());
+        let ring = installed.view.ring();
+        let is_unconfirmed = peers.clock_status().is_unconfirmed;
+        let delay = self.fitness.delay();
+        let commit_age = self.commits.stalled_for();
         let failing_for = duration_of(&mut self.failing_since, delay == Delay::STORAGE_ERROR);
         let unusable_for = failing_for.max(commit_age).max(self.reads.stalled_for());
-        let (mut has_healthy_quorum, mut has_failed_alone) = (false, false);
+        let mut has_healthy_quorum = false;
+        let mut has_failed_alone = false;
         if let Some(me) = installed.me
             && (self.fitness.reported_delay() > DELAY_TOLERATED
                 || self.fitness.unfit().is_some()

@@ -180,7 +180,8 @@ impl PendingRequests {
 
     /// Removes the requests for the next frame from the queue.
     pub(super) fn next_batch(&self) -> Vec<Request> {
-        let (mut inner, mut bytes) = (self.inner.lock(), 0);
+        let mut inner = self.inner.lock();
+        let mut bytes = 0;
         let fits = |request: &&Request| {
             let has_room = bytes < BATCH_BYTES_MAX;
             bytes += request_bytes(request);

@@ -28,8 +28,9 @@ impl Peers {
     /// Returns every reason, with a message if the node has that fault.
     #[must_use]
     pub fn check_symptoms(&self) -> [(&'static str, Option<String>); 9] {
-        let (Diagnosis { unfit, is_isolated, .. }, clock, peers) =
-            (self.diagnosis(), self.clock_status(), self.all());
+        let Diagnosis { unfit, is_isolated, .. } = self.diagnosis();
+        let clock = self.clock_status();
+        let peers = self.all();
         let unlinked = self.own_standing.borrow().unlinked.clone();
         let when = |is_present: bool, message: &str| is_present.then(|| message.to_owned());
         [

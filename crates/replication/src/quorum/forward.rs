@@ -44,14 +44,16 @@ impl QuorumClient {
         repeatable: Option<&Timestamps>,
         timeout: Duration,
     ) -> Result<Option<Box<Coordinated>>, AttemptError> {
-        let (limits, placement_epoch) = (&self.limits, installed.view.placement_epoch(installed.view.token(key)));
+        let limits = &self.limits;
+        let placement_epoch = installed.view.placement_epoch(installed.view.token(key));
         let time_limit = if repeatable.is_some() { forward_timeout(limits) } else { timeout };
         // A deletion may be waiting for a long transaction. A second copy of it would find the key missing, and return the wrong count.
         // So only the failure of the member, or the caller's timeout, ends the wait.
         let is_counted = || {
             repeatable.is_some() && installed.view.ring().level >= DATA_LEVEL_EXACT_DELETE && is_deletion(request)
         };
-        let (mut last_error, mut may_have_executed) = (None, false);
+        let mut last_error = None;
+        let mut may_have_executed = false;
         for (member, peer) in self.recipients(members) {
             let sent = {
                 let mut request = request.clone();
@@ -204,7 +206,8 @@ pub(crate) fn error_from_failure(failure: Failure) -> RequestError {
 
 /// Returns the reply with which this node reports an error to the peer that forwarded the request.
 pub(crate) fn to_failure(error: &RequestError) -> Failure {
-    let (code, message) = (failure_code(error).into(), error.to_string());
+    let code = failure_code(error).into();
+    let message = error.to_string();
     Failure { code, message, not_applied: false, reply_not_stored: Some(false) }
 }
 

@@ -5,8 +5,9 @@ use std::pin::Pin;
 
 /// Like [`join_all`], for futures that are usually ready. Those share one allocation, which stays in the CPU cache.
 pub(crate) async fn join_mostly_ready<F: Future>(futures: impl Iterator<Item = F>) -> Vec<F::Output> {
-    let (mut outputs, mut waiting, mut spare) =
-        (Vec::with_capacity(futures.size_hint().1.unwrap_or(0)), Vec::new(), None::<Pin<Box<F>>>);
+    let mut outputs = Vec::with_capacity(futures.size_hint().1.unwrap_or(0));
+    let mut waiting = Vec::new();
+    let mut spare = None::<Pin<Box<F>>>;
     for (index, future) in futures.enumerate() {
         match &mut spare {
             Some(spare) => spare.set(future),

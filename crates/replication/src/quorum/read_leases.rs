@@ -75,7 +75,9 @@ impl QuorumClient {
             // Take the mark before the checksums, so that any commit that fails later invalidates the lease.
             let mark = replica.committer().wait_for_rollbacks().await;
             let Some(installed) = quorum.ring.load() else { return };
-            let (now, leases, grantor_id) = (Instant::now(), &replica.read_leases, grantor.node_id());
+            let now = Instant::now();
+            let leases = &replica.read_leases;
+            let grantor_id = grantor.node_id();
             let holder_state = HolderState { epoch: installed.view.epoch(), mark };
             let mut wanted_slots = Vec::new();
             if leases.needs_comparison(grantor_id, holder_state, (peers_up, quorum.peers.ranking()), now) {
@@ -112,7 +114,8 @@ impl QuorumClient {
     /// Returns the hash slots to lease from `grantor`. For each, this node is eligible for a lease, and `grantor` is the replica that
     /// a quorum read would query.
     fn slots_to_lease_from(&self, installed: &InstalledRing, grantor: &Peer) -> Vec<u16> {
-        let (ring, partition_count) = (installed.view.ring(), installed.view.count());
+        let ring = installed.view.ring();
+        let partition_count = installed.view.count();
         let Some(grantor) = ring.member_by_incarnation(grantor.incarnation()) else { return Vec::new() };
         let is_wanted = |partition: &&u32| {
             let list = &ring.partitions[**partition as usize].preference;
@@ -203,7 +206,8 @@ impl QuorumClient {
         let Some((id, expires_at)) = leases.start_revocation(holder) else { return };
         let request = async {
             let peer = self.peers.by_node_id(holder)?;
-            let (no_key, unused_epoch) = (Bytes::new(), 0);
+            let no_key = Bytes::new();
+            let unused_epoch = 0;
             peer.request(no_key, unused_epoch, Operation::DropLease(slot.into())).await.ok()
         };
         match timeout_at(expires_at, request).await {

@@ -72,7 +72,8 @@ fn mark_index_if_stale(engine: &dyn Engine) -> Result<(), EngineError> {
     if header.is_some() && stored.first() == Some(&VERSION) {
         return Ok(());
     }
-    let (items_max, bytes_max) = (1, 1);
+    let items_max = 1;
+    let bytes_max = 1;
     let is_empty =
         |space| Ok(engine.scan(space, &ScanRange::everything(), items_max, bytes_max)?.items.is_empty());
     let is_stale = !(is_empty(Keyspace::Data)? && is_empty(Keyspace::Index)?);
@@ -85,7 +86,8 @@ fn mark_index_if_stale(engine: &dyn Engine) -> Result<(), EngineError> {
 fn first_checkpoint(engine: &dyn Engine, log: &SummaryLog, flush_times: &[u64]) -> Result<Restored, EngineError> {
     let header = engine.get(Keyspace::Meta, HEADER_KEY)?;
     let legacy_counters = header.clone().and_then(counters_codec::decode);
-    let (has_legacy_counters, folded) = (legacy_counters.is_some(), record_keys_from(engine, 0)?);
+    let has_legacy_counters = legacy_counters.is_some();
+    let folded = record_keys_from(engine, 0)?;
     let (counters, leaves) = legacy_counters.map_or_else(|| recount::count_all(engine, flush_times), Ok)?;
     // Version 0.5.0 and earlier save their counters only if all keys that `FLUSHDB` deleted have been removed from the disk.
     let cleared_until = if has_legacy_counters { flush_times.to_vec() } else { Vec::new() };

@@ -82,14 +82,16 @@ impl Hints {
     pub fn open(table: Table, limits: &Limits) -> Result<Self, EngineError> {
         let counters = Arc::new(HintCounters::new());
         table.overlay.on_rollback({
-            let (counters, engine) = (counters.clone(), table.reader.engine().clone());
+            let counters = counters.clone();
+            let engine = table.reader.engine().clone();
             Box::new(move |key, rolled_back| counters.recount_key(engine.as_ref(), key, rolled_back))
         });
         table.reader.engine().visit(Keyspace::Hints, &ScanRange::everything(), &mut |key, value| {
             counters.adjust(key, 1, signed(key.len() + value.len()));
             ControlFlow::Continue(())
         })?;
-        let (bytes_max, volume_bytes) = (limits.hint_bytes_max, AtomicU64::new(u64::MAX));
+        let bytes_max = limits.hint_bytes_max;
+        let volume_bytes = AtomicU64::new(u64::MAX);
         Ok(Self { table, counters, bytes_max, volume_bytes, oldest_ms: AtomicU64::new(0) })
     }
 

@@ -21,7 +21,8 @@ impl Replica {
     /// Starts a write of the key with this token. The caller must hold the guard until the write has been replicated. Otherwise a
     /// copy in flight could resurrect the key after its tombstone has been collected.
     pub fn begin_write(&self, token: Token) -> (OperationGuard, LocalWrite<'_>) {
-        let (guard, mark) = (self.grace_period_guard(), self.committer.mark_before_write());
+        let guard = self.grace_period_guard();
+        let mark = self.committer.mark_before_write();
         self.unreplicated.add(token);
         (guard, LocalWrite { replica: self, token, mark, has_ended: false })
     }

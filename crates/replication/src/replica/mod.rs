@@ -174,7 +174,8 @@ impl Replica {
         let reader = Reader::new(engine.clone(), limits.object_cache_bytes_max)?;
         let table = |overlay| Table::new(reader.clone(), committer.clone(), overlay);
         let hints = Hints::open(table(overlays.hints), limits)?;
-        let (flush_times, now) = (stored_flush_times(engine.as_ref())?, Hlc::from_wall(millis(wall())));
+        let flush_times = stored_flush_times(engine.as_ref())?;
+        let now = Hlc::from_wall(millis(wall()));
         let Restored { counters, leaves, cleared_until } =
             checkpoint::restore(engine.as_ref(), committer.summary_log(), &flush_times)?;
         overlays.index.load(engine.as_ref())?;

@@ -96,7 +96,8 @@ impl Timestamper {
         let assigned = if mode == TimestampMode::default() {
             Some(self.clock.write_timestamp(stored.newest))
         } else {
-            let (wall_ms, now) = (self.clock.now_ms(), self.clock.now());
+            let wall_ms = self.clock.now_ms();
+            let now = self.clock.now();
             if matches!(mode, TimestampMode::Proposed(timestamp) if timestamp.plus_ms(PROPOSAL_AGE_MAX_MS) < now) {
                 return Err(ReplicaError::TimestampRejected(now.max(stored.newest)));
             }

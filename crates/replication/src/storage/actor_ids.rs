@@ -140,8 +140,8 @@ fn reserve_series(engine: &dyn Engine, from: u64) -> Result<u64, EngineError> {
             .get(Keyspace::Meta, MONOTONIC_SERIES_KEY)?
             .and_then(|last| Some(u64::from_be_bytes(*last.first_chunk()?)));
         let series = last.map_or(from, |last| from.max(last.saturating_add(1)));
-        let (key, value) =
-            (Bytes::from_static(MONOTONIC_SERIES_KEY), Bytes::copy_from_slice(&series.to_be_bytes()));
+        let key = Bytes::from_static(MONOTONIC_SERIES_KEY);
+        let value = Bytes::copy_from_slice(&series.to_be_bytes());
         engine.commit(&[Mutation::Put { space: Keyspace::Meta, key, value }])?;
         return Ok(series);
     }

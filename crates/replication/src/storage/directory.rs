@@ -102,7 +102,8 @@ impl DataDirectory {
         // Change the incarnation before removing the data. If the process crashes in between, it restarts as a new member, which
         // is safe. In the opposite order, it would restart empty as the old member, and other nodes would still rely on its data.
         self.incarnation = new_incarnation(&self.directory.join("incarnation"))?;
-        let (data, trash) = (self.data(), self.directory.join(TRASH_DIRECTORY));
+        let data = self.data();
+        let trash = self.directory.join(TRASH_DIRECTORY);
         remove(&trash)?;
         match fs::rename(&data, &trash) {
             Err(error) if error.kind() != ErrorKind::NotFound => return Err(io_error("renaming", &data)(error)),

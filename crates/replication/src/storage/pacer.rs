@@ -27,7 +27,8 @@ impl Pacer {
     /// Work yields only if this node itself is busy. Otherwise it just sends fewer requests to its saturated peers.
     pub(crate) fn set_load(&self, is_under_pressure: bool, is_busy: bool) {
         self.is_under_pressure.store(is_under_pressure, Relaxed);
-        let (mut resume_at, is_yielding) = (self.resume_at.lock(), is_under_pressure && is_busy);
+        let mut resume_at = self.resume_at.lock();
+        let is_yielding = is_under_pressure && is_busy;
         *resume_at = is_yielding.then(|| resume_at.unwrap_or_else(Instant::now));
     }
 
@@ -72,7 +73,8 @@ impl Pacer {
 
     fn charge(&self, time: Duration) {
         if let Some(resume_at) = &mut *self.resume_at.lock() {
-            let (now, threads) = (Instant::now(), Handle::current().metrics().num_workers() as u32);
+            let now = Instant::now();
+            let threads = Handle::current().metrics().num_workers() as u32;
             *resume_at = (now.max(*resume_at) + time * TIME_DIVISOR / threads).min(now + PAUSE_MAX);
         }
     }

@@ -74,7 +74,8 @@ impl AntiEntropy {
     /// Runs anti-entropy until the node stops.
     pub fn run(self: Arc<Self>) -> BoxFuture<'static, ()> {
         Box::pin(async move {
-            let (mut interval, mut last_matches) = (self.interval, BTreeMap::new());
+            let mut interval = self.interval;
+            let mut last_matches = BTreeMap::new();
             loop {
                 tokio::time::sleep(interval).await;
                 let started = Instant::now();
@@ -103,7 +104,8 @@ impl AntiEntropy {
         // The neighbours whose own comparisons with this node have found a difference since the last pass.
         let differing = self.puller.take_differing();
         last_matches.retain(|id, last| !differing.contains(id) && last.at.elapsed() < RECHECK_INTERVAL);
-        let (mut has_in_flight_writes, mut to_pull) = (false, Vec::new());
+        let mut has_in_flight_writes = false;
+        let mut to_pull = Vec::new();
         for (member, partitions) in ring.neighbours() {
             let peer = self.puller.peers.by_index(member).filter(|peer| peer.is_up());
             let Some(incarnation) =

@@ -32,7 +32,8 @@ impl Snapshots {
         self.replica.committer().barrier().await.map_err(ReplicaError::from)?;
         let log = self.replica.committer().key_log();
         let writers = log.trim(request.archived_position, request.archived_epoch, request.is_drained);
-        let (first, end) = (log.positions().start, log.durable_end());
+        let first = log.positions().start;
+        let end = log.durable_end();
         // Load the ring last, so that it is at least as new as the values above.
         let installed =
             self.ring.load().filter(|installed| installed.view.ring().policy.key_log && first <= end.position);
@@ -80,7 +81,8 @@ impl Snapshots {
     pub async fn read_objects(&self, request: ReadSnapshotRequest) -> Result<PageReply, Status> {
         let snapshot = self.get(request.snapshot)?;
         let read = move |_: &dyn Engine| {
-            let (view, mut packer) = (&snapshot.installed.view, Packer::new(OBJECT_PAGE_BYTES));
+            let view = &snapshot.installed.view;
+            let mut packer = Packer::new(OBJECT_PAGE_BYTES);
             for key in request.keys.iter().take(PAGE_ITEMS_MAX) {
                 let object = snapshot.data.get(&storage_key(view.token(key), key)).map_err(read_error_status)?;
                 packer.push(&[], &object.unwrap_or_default());

@@ -72,7 +72,8 @@ pub async fn serve_export(
     let slots = first.slots.clone().ok_or_else(|| Status::invalid_argument("no hash slots were specified"))?;
     let deadline = Instant::now() + EXPORT_LIFETIME_MAX;
     let mut export = Export::start(puller, snapshots, &slots).await?;
-    let ((pages, replies), storage_reader) = (mpsc::channel(1), puller.replica.reader().clone());
+    let (pages, replies) = mpsc::channel(1);
+    let storage_reader = puller.replica.reader().clone();
     tokio::spawn(async move {
         let mut request = first;
         loop {
@@ -163,7 +164,8 @@ impl Export {
 
     /// Adds keys from the cursor onwards until the page is full, and advances the cursor. Returns whether there are more keys.
     fn fill_page(&mut self, packer: &mut Packer) -> Result<bool, EngineError> {
-        let (mut last, mut more) = (Vec::new(), false);
+        let mut last = Vec::new();
+        let mut more = false;
         self.snapshot.data.visit(self.cursor.as_ref(), &mut |storage_key, object| {
             let Some((token, key)) = token_and_key(storage_key) else { return ControlFlow::Continue(()) };
             if token.0 > *self.tokens.end() {

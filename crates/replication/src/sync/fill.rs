@@ -130,7 +130,8 @@ impl PartitionCopier {
     /// Returns the current progress.
     #[must_use]
     pub fn progress(&self) -> CopyProgress {
-        let (assigned, target) = (self.assigned_moves(), self.puller.ring.with_current(target_epoch).flatten());
+        let assigned = self.assigned_moves();
+        let target = self.puller.ring.with_current(target_epoch).flatten();
         let state = self.state.lock();
         let copying = assigned.difference(&state.synced).count();
         let assumed_rate =
@@ -195,7 +196,8 @@ impl PartitionCopier {
     /// Returns the next group to copy, if any moves have not started yet. Also forgets completed moves that the ring no longer
     /// assigns.
     fn next_group(&self) -> Option<Group> {
-        let (installed, assigned) = (self.puller.ring.load()?, self.assigned_moves());
+        let installed = self.puller.ring.load()?;
+        let assigned = self.assigned_moves();
         let mut state = self.state.lock();
         state.synced.retain(|done| assigned.contains(done));
         state.stalled.retain(|stalled, _| assigned.contains(stalled));
@@ -279,7 +281,8 @@ impl PartitionCopier {
             return state.stalled.extend(group.moves.into_iter().map(|failed| (failed, now)));
         }
         if let Some((since, bytes)) = &mut state.busy_period {
-            let (counters, count) = (&self.puller.replica.summary.counters, group.installed.view.count());
+            let counters = &self.puller.replica.summary.counters;
+            let count = group.installed.view.count();
             *bytes += group
                 .moves
                 .iter()
@@ -295,7 +298,8 @@ impl PartitionCopier {
     async fn pull_from_enough(&self, group: &Group) -> Result<(), String> {
         let Group { installed, moves, sources: Sources { replicas, pulls_needed, recoveries_needed, extra } } =
             group;
-        let (first, partitions) = (moves[0].0, moves.len());
+        let first = moves[0].0;
+        let partitions = moves.len();
         if *pulls_needed == 0 && !extra.is_empty() {
             tracing::error!(
                 first,
@@ -380,7 +384,8 @@ async fn request_from_enough<F: Future<Output = Result<(), String>>>(
     needed: usize,
     request: impl Fn(MemberIndex) -> F,
 ) -> Result<(), String> {
-    let (mut succeeded, mut why) = (0, String::from("no replica was queried"));
+    let mut succeeded = 0;
+    let mut why = String::from("no replica was queried");
     for &source in replicas {
         if succeeded == needed {
             break;

@@ -49,7 +49,8 @@ pub async fn serve_compare(puller: &Puller, request: CompareRequest) -> Result<C
         }
         return Ok(CompareReply { differing: if equal { Vec::new() } else { vec![0] } });
     }
-    let (mut differing, mut index) = (Vec::new(), 0);
+    let mut differing = Vec::new();
+    let mut index = 0;
     for requested in &request.spans {
         let span = Span::from_request(&installed, requested)?;
         if !requested.checksums.len().is_power_of_two() || requested.checksums.len() > span.leaves.len() {
@@ -97,7 +98,8 @@ pub async fn serve_pull(puller: &Puller, request: PullRequest) -> Result<PullRep
     let object_bytes_max = if request.accepts_large_reply { usize::MAX } else { SMALL_REPLY_OBJECT_BYTES_MAX };
     let cursor = request.after.clone();
     let read = move |engine: &dyn Engine| {
-        let (packer, last_key) = (Packer::new(bytes_max), Vec::new());
+        let packer = Packer::new(bytes_max);
+        let last_key = Vec::new();
         let mut page = PageBuilder { packer, scanned_bytes: 0, last_key, object_bytes_max, has_omitted: false };
         for range in &request.ranges {
             if page.add(engine, range, &request.after)? {

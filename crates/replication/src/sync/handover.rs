@@ -163,8 +163,10 @@ impl Handover {
     /// Hands over each partition as soon as the ring no longer lists this node for it, until the node stops.
     pub fn run(self) -> BoxFuture<'static, ()> {
         Box::pin(async move {
-            let (mut epochs, mut last_failure) = (self.puller.ring.watch(), LastFailure::default());
-            let (mut running, mut started) = (FuturesUnordered::new(), BTreeSet::new());
+            let mut epochs = self.puller.ring.watch();
+            let mut last_failure = LastFailure::default();
+            let mut running = FuturesUnordered::new();
+            let mut started = BTreeSet::new();
             loop {
                 let mut is_idle = true;
                 if let Some(installed) = self.puller.ring.load() {
@@ -267,7 +269,8 @@ impl Handover {
     /// Runs the confirmation of a partition once the limits on concurrency allow it.
     async fn in_turn<T>(&self, confirmation: impl Future<Output = T>) -> T {
         let turn = self.confirmation_queue.lock().await;
-        let (_permit, mut confirmation) = (self.confirmations.acquire().await, pin!(confirmation));
+        let _permit = self.confirmations.acquire().await;
+        let mut confirmation = pin!(confirmation);
         if self.puller.replica.pacer.is_under_pressure()
             && let Ok(outcome) = timeout(TURN_MAX, &mut confirmation).await
         {
@@ -296,7 +299,8 @@ impl Handover {
         };
         let reachable: Vec<MemberIndex> = replicas.iter().filter(is_reachable).copied().collect();
         let requests = reachable.into_iter().map(|member| self.request_pull(partition, span, member));
-        let (mut requests, mut responses) = (FuturesUnordered::from_iter(requests), Vec::new());
+        let mut requests = FuturesUnordered::from_iter(requests);
+        let mut responses = Vec::new();
         let mut patience = Duration::MAX;
         while let Ok(Some(response)) = timeout(patience, requests.next()).await {
             responses.push(response);
@@ -321,7 +325,8 @@ impl Handover {
         let Puller { ring, peers, takers, .. } = &*self.puller;
         let (mut client, taker) = peers.client(member).await?;
         let [cluster, incarnation, sender] = [ring.cluster(), taker, ring.incarnation()].map(uuid_bytes);
-        let (placement_epoch, span) = (span.placement_epoch, Some(span.without_checksums()));
+        let placement_epoch = span.placement_epoch;
+        let span = Some(span.without_checksums());
         let request = TakeRequest { cluster, incarnation, sender, partition, placement_epoch, span };
         Ok(takers.wait(taker, client.take(request)).await?.map(drop)?)
     }

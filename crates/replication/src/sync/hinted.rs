@@ -82,7 +82,8 @@ impl HintedHandoff {
     /// Delivers hints until the node stops.
     pub fn run(self) -> BoxFuture<'static, ()> {
         Box::pin(async move {
-            let (mut backoff, mut passes) = (Backoff::new(self.interval), FuturesUnordered::new());
+            let mut backoff = Backoff::new(self.interval);
+            let mut passes = FuturesUnordered::new();
             loop {
                 tokio::select! {
                     Some((target, outcome)) = passes.next() => backoff.finish(target, outcome, Instant::now()),
@@ -112,7 +113,8 @@ impl HintedHandoff {
         };
         let (reachable, unreachable): (Vec<_>, Vec<_>) =
             targets.into_iter().map(with_conditions).partition(|(_, conditions)| conditions.has_receiver());
-        let (targets, now) = (reachable.into_iter().chain(unreachable), Instant::now());
+        let targets = reachable.into_iter().chain(unreachable);
+        let now = Instant::now();
         targets
             .filter_map(|(target, conditions)| backoff.try_start(target, conditions, now).then_some(target))
             .take(passes_max)
@@ -125,7 +127,8 @@ impl HintedHandoff {
 
     /// Makes one pass over the hints for a target.
     async fn run_pass(&self, target: Uuid) -> (Uuid, PassOutcome) {
-        let (mut outcome, mut after) = (PassOutcome::default(), None);
+        let mut outcome = PassOutcome::default();
+        let mut after = None;
         loop {
             let (bytes, next) =
                 self.puller.replica.pacer.run(self.deliver_page(target, after, &mut outcome)).await;
@@ -161,7 +164,8 @@ impl HintedHandoff {
         let mut handoffs = futures::stream::iter(page.hints)
             .map(|hint| async move { (self.deliver(installed, target, &hint).await, hint) })
             .buffer_unordered(IN_FLIGHT_MAX);
-        let (mut delivered, mut bytes) = (Vec::new(), 0);
+        let mut delivered = Vec::new();
+        let mut bytes = 0;
         while let Some((handoff, hint)) = handoffs.next().await {
             bytes += handoff.bytes;
             if handoff.is_complete {
@@ -179,7 +183,9 @@ impl HintedHandoff {
 
     /// Sends the hint's object to all its [`receivers`], or else to a quorum. If that fails, the hint remains for a later pass.
     async fn deliver(&self, installed: &InstalledRing, target: Uuid, hint: &StoredHint) -> Handoff {
-        let (hint, mut stored, mut is_complete) = (&without_lost_overwrites(hint), Vec::new(), true);
+        let hint = &without_lost_overwrites(hint);
+        let mut stored = Vec::new();
+        let mut is_complete = true;
         let receivers = receivers(installed, target, hint);
         for &receiver in &receivers {
             match self.store_at(installed, receiver, hint, DiskReserve::Keep).await {
@@ -208,7 +214,8 @@ impl HintedHandoff {
         hint: &StoredHint,
         stored: &mut Vec<MemberIndex>,
     ) -> bool {
-        let (ring, placement) = (installed.view.ring(), installed.placement(hint.token));
+        let ring = installed.view.ring();
+        let placement = installed.placement(hint.token);
         let is_quorum = |stored: &[MemberIndex]| {
             let pending = placement.pending.iter().map(|pending| &pending.list);
             pending.chain([&placement.preference]).all(|list| {
@@ -239,7 +246,8 @@ impl HintedHandoff {
         reserve: DiskReserve,
     ) -> Result<(), Refusal> {
         // The version of the key's preference lists, which the receiver compares with its own.
-        let (placement_epoch, object) = (installed.view.placement_epoch(hint.token), hint.object.clone());
+        let placement_epoch = installed.view.placement_epoch(hint.token);
+        let object = hint.object.clone();
         if installed.me == Some(receiver) {
             let data = &self.puller.replica.data;
             let merged = match reserve {

@@ -20,8 +20,8 @@ pub(super) struct UnreadLeaves(VecDeque<(ItemRange, bool)>);
 impl UnreadLeaves {
     pub(super) fn new(leaves: &[Span], replica: &Replica) -> Self {
         let unread = |leaf: &Span| {
-            let ((first_token, last_token), placement_epoch) =
-                (leaf_tokens(leaf.leaves.start), leaf.placement_epoch);
+            let (first_token, last_token) = leaf_tokens(leaf.leaves.start);
+            let placement_epoch = leaf.placement_epoch;
             (
                 ItemRange { first_token, last_token, placement_epoch, hashes: Bytes::new() },
                 leaf.checksum(replica) != 0,
@@ -54,7 +54,8 @@ impl UnreadLeaves {
     }
 
     fn read(mut self, engine: &dyn Engine) -> Result<(Vec<ItemRange>, Self), EngineError> {
-        let (mut ranges, mut read_bytes) = (Vec::new(), 0);
+        let mut ranges = Vec::new();
+        let mut read_bytes = 0;
         while read_bytes < READ_BYTES_MAX
             && let Some((mut range, has_items)) = self.0.pop_front()
         {
@@ -73,7 +74,9 @@ fn add_hashes(
     range: &mut ItemRange,
     read_bytes: &mut usize,
 ) -> Result<Option<ItemRange>, EngineError> {
-    let (mut hashes, mut previous_token, mut rest) = (BytesMut::new(), range.first_token, None);
+    let mut hashes = BytesMut::new();
+    let mut previous_token = range.first_token;
+    let mut rest = None;
     let tokens = ScanRange::tokens(range.first_token, range.last_token);
     engine.visit(Keyspace::Data, &tokens, &mut |storage_key, object| {
         let token = token_and_key(storage_key).map_or(previous_token, |(token, _)| token.0);

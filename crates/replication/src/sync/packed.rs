@@ -64,8 +64,8 @@ pub(super) fn unpack(mut packed: Bytes, checksum: u32) -> Option<Vec<(Bytes, Byt
     }
     let mut items = Vec::new();
     while !packed.is_empty() {
-        let (key_length, object_length) =
-            (packed.try_get_u32_le().ok()? as usize, packed.try_get_u32_le().ok()? as usize);
+        let key_length = packed.try_get_u32_le().ok()? as usize;
+        let object_length = packed.try_get_u32_le().ok()? as usize;
         if key_length.checked_add(object_length)? > packed.len() {
             return None;
         }

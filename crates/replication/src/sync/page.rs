@@ -117,7 +117,8 @@ pub(crate) async fn read_page(
     bytes_max: usize,
 ) -> Result<Page, EngineError> {
     let read = move |engine: &dyn Engine| {
-        let (mut items, mut bytes) = (Vec::new(), 0);
+        let mut items = Vec::new();
+        let mut bytes = 0;
         let more = fill_page(engine, &range, &filter, |storage_key, object| {
             items.push((Bytes::copy_from_slice(storage_key), Bytes::copy_from_slice(object)));
             bytes += storage_key.len() + object.len();
@@ -137,7 +138,11 @@ fn fill_page(
     filter: &ScanFilter,
     mut add: impl FnMut(&[u8], &[u8]) -> bool,
 ) -> Result<bool, EngineError> {
-    let (mut skipped_items, mut skipped_bytes, mut omitted_bytes, mut is_full, mut more) = (0, 0, 0, false, false);
+    let mut skipped_items = 0;
+    let mut skipped_bytes = 0;
+    let mut omitted_bytes = 0;
+    let mut is_full = false;
+    let mut more = false;
     let mut add = |storage_key: &[u8], object: &[u8]| {
         let is_large = filter.omits_contents && object.len() > WHOLE_OBJECT_BYTES_MAX;
         // An object that cannot be decoded stays whole, so that the reader reports it.

@@ -132,8 +132,8 @@ impl Puller {
     /// Creates the state that all pulls of a node share, including their limits.
     #[must_use]
     pub fn new(ring: Arc<RingState>, replica: Arc<Replica>, peers: Arc<Peers>) -> Arc<Self> {
-        let (limits, in_flight) =
-            (CopyLimits::new(&ring, &replica), Arc::new(Semaphore::new(PAGES_IN_FLIGHT_MAX)));
+        let limits = CopyLimits::new(&ring, &replica);
+        let in_flight = Arc::new(Semaphore::new(PAGES_IN_FLIGHT_MAX));
         let (last_fetches, takers, differing) = Default::default();
         Arc::new(Self { ring, replica, peers, limits, in_flight, last_fetches, takers, differing })
     }
@@ -341,9 +341,11 @@ impl<'a> Session<'a> {
 
     /// Fetches and merges the items that this node lacks in `queued_ranges`.
     async fn fetch(&mut self, on_page: &(impl Fn(Pulled) + Sync)) -> Result<(), PullError> {
-        let (mut ranges, mut after) = (std::mem::take(&mut self.queued_ranges), Bytes::new());
+        let mut ranges = std::mem::take(&mut self.queued_ranges);
+        let mut after = Bytes::new();
         self.hashes_bytes = 0;
-        let (limiter, pacer) = (&self.puller.limits.receiving, &self.puller.replica.pacer);
+        let limiter = &self.puller.limits.receiving;
+        let pacer = &self.puller.replica.pacer;
         while !ranges.is_empty() {
             // This is always `Some`, because the semaphore is never closed.
             let permit = self.puller.in_flight.clone().acquire_owned().await.ok();
@@ -391,7 +393,8 @@ impl<'a> Session<'a> {
         let items = unpack(packed, checksum).ok_or(PullError::Malformed)?;
         let bytes = items.iter().map(|(key, object)| (key.len() + object.len()) as u64).sum();
         let mut pulled = Pulled { bytes, items: items.len() as u64, new_items: 0 };
-        let (replica, mut commits) = (&self.puller.replica, Vec::new());
+        let replica = &self.puller.replica;
+        let mut commits = Vec::new();
         replica.data.prefetch(items.iter().map(|(key, _)| key)).await;
         for (index, (key, object)) in items.into_iter().enumerate() {
             if index % ITEMS_PER_YIELD == ITEMS_PER_YIELD - 1 {

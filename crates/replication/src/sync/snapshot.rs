@@ -127,8 +127,8 @@ impl RangeSnapshot for Completed {
         visitor: &mut (dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + '_),
     ) -> Result<(), EngineError> {
         let range = (after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
-        let (mut captured, mut flow) =
-            (self.captured.range::<Bytes, _>(range).peekable(), ControlFlow::Continue(()));
+        let mut captured = self.captured.range::<Bytes, _>(range).peekable();
+        let mut flow = ControlFlow::Continue(());
         let mut visit_up_to = |key: &[u8], stored: &[u8]| {
             while let Some((earlier, object)) = captured.next_if(|(next, _)| next[..] < *key) {
                 visitor(earlier, &object.encode())?;
@@ -167,11 +167,13 @@ impl Snapshots {
     /// Fails with `ABORTED` if the pause has ended or the ring has changed, `UNAVAILABLE` if a transaction is not decided within
     /// the pause, `RESOURCE_EXHAUSTED` if the disk is nearly full, and `NOT_FOUND` if the snapshot is not retained.
     pub async fn handle(self: &Arc<Self>, request: &SnapshotRequest) -> Result<SnapshotReply, Status> {
-        let (arrived, mut held_until) = (Instant::now(), None);
+        let arrived = Instant::now();
+        let mut held_until = None;
         // Check that the request is addressed to this node, and wait for the ring with the request's epoch.
         let installed =
             ring_for_request(&self.ring, &request.cluster, &request.incarnation, request.epoch).await?;
-        let (id, pauses) = (request.id, &self.replica.pauses);
+        let id = request.id;
+        let pauses = &self.replica.pauses;
         match request.step() {
             Step::Pause | Step::PauseForArchive | Step::Take | Step::TakeForArchive | Step::Confirm
                 if installed.view.epoch() != request.epoch =>
@@ -226,7 +228,9 @@ impl Snapshots {
 
     /// Takes the snapshot. Returns when its hold expires, if it has one.
     async fn take(self: &Arc<Self>, request: &SnapshotRequest) -> Result<Option<Instant>, Status> {
-        let (id, is_for_archive, slots) = (request.id, request.step() == Step::TakeForArchive, (0, SLOTS - 1));
+        let id = request.id;
+        let is_for_archive = request.step() == Step::TakeForArchive;
+        let slots = (0, SLOTS - 1);
         let deadline = self.replica.pauses.expiry(id).ok_or_else(pause_expired_error)?;
         let (held_until, mut snapshot) = if request.holds_writes {
             (
@@ -247,7 +251,8 @@ impl Snapshots {
         if let Some(oldest) = oldest.filter(|_| is_full) {
             snapshots.remove(&oldest);
         }
-        let (snapshot, now) = (Arc::new(snapshot), Instant::now());
+        let snapshot = Arc::new(snapshot);
+        let now = Instant::now();
         snapshots
             .insert(id, Retained { snapshot, is_confirmed: false, is_for_archive, taken_at: now, used_at: now });
         tokio::spawn(drop_when_expired(Arc::downgrade(self), id));

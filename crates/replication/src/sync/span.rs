@@ -29,7 +29,8 @@ impl Span {
 
     /// Splits the span into `parts` equal parts, or into single leaves if it has too few leaves. `parts` must be a power of two.
     pub(super) fn split(&self, parts: usize) -> impl Iterator<Item = Self> + use<> {
-        let (placement_epoch, width) = (self.placement_epoch, (self.leaves.len() / parts).max(1));
+        let placement_epoch = self.placement_epoch;
+        let width = (self.leaves.len() / parts).max(1);
         self.leaves.clone().step_by(width).map(move |first| Self { leaves: first..first + width, placement_epoch })
     }
 
@@ -62,7 +63,8 @@ impl Span {
         if !leaves.len().is_power_of_two() || leaves.end > LEAVES {
             return Err(Status::invalid_argument("there are no such leaves"));
         }
-        let ((first_token, _), (_, last_token)) = (leaf_tokens(leaves.start), leaf_tokens(leaves.end - 1));
+        let (first_token, _) = leaf_tokens(leaves.start);
+        let (_, last_token) = leaf_tokens(leaves.end - 1);
         check_placement_epoch(installed, first_token, last_token, span.placement_epoch)?;
         Ok(Self { leaves, placement_epoch: span.placement_epoch })
     }

@@ -18,7 +18,8 @@ pub(super) struct Takers(Mutex<BTreeMap<Uuid, Instant>>);
 impl Takers {
     /// Records that a taker has requested a page, after which its rate limit may make it pause.
     pub(super) fn record(&self, taker: Uuid, pause: Duration) {
-        let (mut takers, now) = (self.0.lock(), Instant::now());
+        let mut takers = self.0.lock();
+        let now = Instant::now();
         takers.retain(|_, until| until.elapsed() < IDLE_TIMEOUT);
         let until = takers.entry(taker).or_insert(now);
         *until = now.max(*until) + pause;
@@ -26,7 +27,8 @@ impl Takers {
 
     /// Waits for a taker's response for as long as the taker makes progress.
     pub(super) async fn wait<T>(&self, taker: Uuid, response: impl Future<Output = T>) -> Result<T, CallError> {
-        let (mut response, mut progress_at) = (pin!(response), Instant::now());
+        let mut response = pin!(response);
+        let mut progress_at = Instant::now();
         loop {
             if let Ok(response) = timeout_at(progress_at + IDLE_TIMEOUT, &mut response).await {
                 return Ok(response);

@@ -126,7 +126,8 @@ impl Tls {
     }
 
     fn reload(&self) {
-        let (now, [nodes, clients]) = (UnixTime::now(), &self.reload_statuses);
+        let now = UnixTime::now();
+        let [nodes, clients] = &self.reload_statuses;
         nodes.record(self.credentials.reload(now));
         if let Some(certificate) = &self.clients {
             clients.record(certificate.reload(now));
@@ -192,7 +193,8 @@ impl Tls {
                         oldest.abort();
                     }
                 }
-                let (tls, accepted) = (tls.clone(), accepted.clone());
+                let tls = tls.clone();
+                let accepted = accepted.clone();
                 oldest_first.push_back(handshakes.spawn(async move {
                     let member = match next {
                         Ok(io) => tls.accept_member(io).await,
@@ -209,7 +211,8 @@ impl Tls {
 
     /// Performs the handshake on the peer port. Returns `None` unless the peer has a certificate of this cluster with a role.
     async fn accept_member(&self, io: BoxedIo) -> Option<io::Result<BoxedIo>> {
-        let (credentials, addresses) = (self.credentials.current(), io.addresses());
+        let credentials = self.credentials.current();
+        let addresses = io.addresses();
         let acceptor = TlsAcceptor::from(credentials.mtls_server_config.clone());
         let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(io)).await;
         let refusal = match handshake {
@@ -250,7 +253,8 @@ impl Tls {
     /// Starts the handshake with a client.
     fn accept_client(&self, io: BoxedIo) -> client_stream::Handshake {
         let custom = self.clients.as_ref().and_then(ServerCertificate::configuration);
-        let (own, names) = (self.credentials().tls_server_config.clone(), self.custom_names.clone());
+        let own = self.credentials().tls_server_config.clone();
+        let names = self.custom_names.clone();
         let is_sick = self.is_sick.load(Relaxed);
         let accepting = async move {
             let handshake = LazyConfigAcceptor::new(Acceptor::default(), io).await?;
@@ -292,7 +296,9 @@ pub fn connector(
 ) -> Connector {
     let permits = Arc::new(Semaphore::new(OUTGOING_HANDSHAKES_MAX));
     Arc::new(move |address: String| {
-        let (connect, config, permits) = (connect.clone(), client_config(), permits.clone());
+        let connect = connect.clone();
+        let config = client_config();
+        let permits = permits.clone();
         Box::pin(async move {
             // Connect before taking a permit, so that an unreachable host does not occupy a permit.
             let mut io = connect(address.clone()).await?;

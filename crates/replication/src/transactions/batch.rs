@@ -130,7 +130,8 @@ impl Transactions {
         mut run: Run,
         flush_version: FlushVersion,
     ) -> Result<Vec<Reply>, BallotError> {
-        let (ballot, required_acks) = (leader.ballot(), batch.requests[0].transaction.required_acks);
+        let ballot = leader.ballot();
+        let required_acks = batch.requests[0].transaction.required_acks;
         // A batch that stores only receipts has already confirmed its reads, and needs no intents.
         let has_intents = !locks.is_empty() && !run.written.is_empty();
         let condition = if has_intents { Some(run.write_commit_record(ballot)?) } else { None };
@@ -248,7 +249,8 @@ impl Transactions {
             let reply = match known {
                 Some(reply) => reply,
                 None => {
-                    let (since, bytes_before) = (Instant::now(), locks.read_bytes);
+                    let since = Instant::now();
+                    let bytes_before = locks.read_bytes;
                     let mut execution = Execution { leader, locks, run: &mut run, batch_length };
                     let reply = self.run_one(&mut execution, request).await;
                     if locks.read_bytes > bytes_before + LARGE_READ_BYTES {
@@ -326,7 +328,8 @@ impl Transactions {
         actor: Actor,
         latest_start: Instant,
     ) -> Result<Result<ProgramOutcome, RequestError>, BallotError> {
-        let (replica, copies) = (&self.quorum.replica, &run.copies);
+        let replica = &self.quorum.replica;
+        let copies = &run.copies;
         let queued_ms = replica.clock.now_ms();
         // Read the time after each wait, or else the wait would shorten the expiry times that the program sets.
         let mut current_snapshot = || {

@@ -88,7 +88,8 @@ impl WorkingCopies {
 
     /// Whether a database that the batch depends on has been flushed since `version`.
     pub(super) fn is_flushed_since(&self, version: FlushVersion) -> bool {
-        let (objects, other_databases) = (self.objects.lock(), self.other_databases.lock());
+        let objects = self.objects.lock();
+        let other_databases = self.other_databases.lock();
         let mut databases = objects.keys().map(|key| Database::of_key(key)).chain(other_databases.iter().copied());
         databases.any(|database| self.replica.flushes.has_flushed_since(version, Some(database)))
     }

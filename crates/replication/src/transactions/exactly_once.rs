@@ -52,7 +52,8 @@ impl Transactions {
 
     /// Removes the expired receipts and replies of some slots. Each batch does so for its own slot, but a slot may stay idle.
     pub(super) fn expire_receipts(&self, slots: impl Iterator<Item = u16>) {
-        let (now_ms, retention) = (self.now_ms(), retention(&self.quorum.replica.lifetimes));
+        let now_ms = self.now_ms();
+        let retention = retention(&self.quorum.replica.lifetimes);
         slots.for_each(|slot| self.slots[usize::from(slot)].receipts.lock().expire(now_ms, retention));
     }
 }

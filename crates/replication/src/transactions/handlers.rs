@@ -153,7 +153,8 @@ impl Transactions {
             Some((since_ms, (uuid_from("node", &node).ok()?, number)))
         });
         let timestamp_mode = TimestampFields { after, until, timestamp, is_final }.into();
-        let (id, deadline) = (message.id.map(id_from_message), caller.local_deadline(message.deadline_us));
+        let id = message.id.map(id_from_message);
+        let deadline = caller.local_deadline(message.deadline_us);
         let transaction = Transaction {
             timestamp_mode,
             queue_position,

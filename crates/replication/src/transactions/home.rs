@@ -143,8 +143,8 @@ impl<'a> Locks<'a> {
         if self.len().max(self.expected_slots) > OTHER_SLOTS_MAX {
             self.transactions.extend_timeouts(self.age.home, self.deadline());
         }
-        let (mut locked, mut bytes_left) =
-            (LockedReads::default(), READ_SET_BYTES_MAX.saturating_sub(self.read_bytes));
+        let mut locked = LockedReads::default();
+        let mut bytes_left = READ_SET_BYTES_MAX.saturating_sub(self.read_bytes);
         // To bound the memory for replies, each slot gets an equal share of `bytes_left`. If a slot's objects exceed the share,
         // its leader withholds them and reports only their size. The slot is then queried again with a larger share.
         let mut slot_bytes_max = bytes_left / keys_by_slot.len().max(1);
@@ -257,8 +257,8 @@ impl<'a> Locks<'a> {
     ) -> Result<Vec<AttemptReply>, Blocked> {
         let mut unanswered: BTreeSet<MemberIndex> = steps.iter().map(|(member, _)| *member).collect();
         let call = |(member, step)| async move { (member, self.call(member, step).await) };
-        let (mut pending, mut replies) =
-            (steps.into_iter().map(call).collect::<FuturesUnordered<_>>(), Vec::new());
+        let mut pending = steps.into_iter().map(call).collect::<FuturesUnordered<_>>();
+        let mut replies = Vec::new();
         loop {
             match timeout_at(deadline, pending.next()).await {
                 Ok(None) => return Ok(replies),
@@ -318,7 +318,8 @@ impl<'a> Locks<'a> {
         // This guard makes a shutdown of this node wait for the reply.
         let in_flight_guard = self.transactions.quorum.replica.grace_period_guard();
         let request = Operation::Attempt(self.build_request(step));
-        let (retry, same_peer) = (request.clone(), peer.clone());
+        let retry = request.clone();
+        let same_peer = peer.clone();
         let _ = peer.send(Bytes::new(), NO_PLACEMENT_EPOCH, request, move |response| {
             if matches!(response, Err(PeerError::Lost)) {
                 let _ = same_peer.send(Bytes::new(), NO_PLACEMENT_EPOCH, retry, move |_| drop(in_flight_guard));

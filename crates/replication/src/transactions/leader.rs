@@ -121,8 +121,8 @@ impl<'a> Leader<'a> {
         // Load the slot's Paxos state into the cache.
         replica.acceptor.prefetch_record(placement.slot).await;
         let mark = replica.committer().wait_for_rollbacks().await;
-        let (promised, ring_epoch) =
-            (replica.acceptor.promised(placement.slot)?, placement.installed.view.epoch());
+        let promised = replica.acceptor.promised(placement.slot)?;
+        let ring_epoch = placement.installed.view.epoch();
         let is_same_ring = std::mem::replace(&mut leadership.ring_epoch, ring_epoch) == ring_epoch;
         if let Some(proposer) = leadership.proposer.take()
             && (is_same_ring || *proposer.lists() == placement.lists())
@@ -207,7 +207,8 @@ impl<'a> Leader<'a> {
     /// level 1, where the ring may have nodes of version 0.2.0, which do not support this optimization.
     pub(super) fn may_use_local_copies(&self) -> bool {
         let is_supported = self.placement.installed.view.ring().level > DATA_LEVEL_1;
-        let (lists, peers) = (self.proposer.lists(), &self.transactions.quorum.peers);
+        let lists = self.proposer.lists();
+        let peers = &self.transactions.quorum.peers;
         let is_recent = |peer: Arc<Peer>| peer.is_up() && peer.health().was_heard_within(LAST_CONTACT_MAX);
         let (read_list, _) = &lists.reading;
         let mut other_replicas = read_list.iter().filter_map(|&member| peers.by_index(member));
@@ -230,7 +231,8 @@ impl<'a> Leader<'a> {
         if keys.is_empty() {
             return Ok(Vec::new());
         }
-        let (replica, installed) = (&self.transactions.quorum.replica, &self.placement.installed);
+        let replica = &self.transactions.quorum.replica;
+        let installed = &self.placement.installed;
         let local_copies = keys.iter().map(|key| replica.data.local_copy(key)).collect::<Result<Vec<_>, _>>()?;
         self.proposer.read(local_copies);
         let Step::Read(objects) = self.run_proposer().await? else { return Err(unexpected_step()) };
@@ -290,7 +292,8 @@ impl<'a> Leader<'a> {
         let batch = self.new_batch(items, BTreeMap::new()).await?;
         self.proposer.prepare(batch, required_acks, condition);
         let Step::Prepared(intent) = self.run_proposer().await? else { return Err(unexpected_step()) };
-        let (replica, slot) = (&self.transactions.quorum.replica, self.placement.slot);
+        let replica = &self.transactions.quorum.replica;
+        let slot = self.placement.slot;
         // The transaction may commit from now on. Reads under a lease wait only for intents that this node has stored, so drop the
         // slot's read lease if this node has not stored the intent.
         if replica.acceptor.undecided_batch(slot)? != Some(intent) {
@@ -328,7 +331,8 @@ impl<'a> Leader<'a> {
         replies: BTreeMap<TransactionId, Bytes>,
     ) -> Result<NewBatch, BallotError> {
         let previous_writes = self.previous_writes(&items).await?;
-        let (mut receipts, now_ms) = (self.receipts(), self.transactions.now_ms());
+        let mut receipts = self.receipts();
+        let now_ms = self.transactions.now_ms();
         replies.into_iter().for_each(|(id, reply)| receipts.add(id, &reply, now_ms));
         Ok(NewBatch { items, previous_writes, receipts: receipts.propose(now_ms) })
     }
@@ -336,7 +340,8 @@ impl<'a> Leader<'a> {
     /// Returns the keys that the previous batch wrote, with their current objects if any replica may have missed that batch. Also
     /// prefetches the keys of `items`, the writes of the next batch.
     async fn previous_writes(&self, items: &[Item]) -> Result<Items, BallotError> {
-        let (replica, keys) = (&self.transactions.quorum.replica, self.proposer.previous_keys());
+        let replica = &self.transactions.quorum.replica;
+        let keys = self.proposer.previous_keys();
         let needs_objects = self.proposer.needs_previous_objects();
         let previous_keys = keys.iter().filter(|_| needs_objects);
         replica.data.prefetch(items.iter().map(|item| &item.key).chain(previous_keys)).await;
@@ -372,7 +377,8 @@ impl<'a> Leader<'a> {
     /// Applies a decided batch, and notifies the other replicas so that they apply it too. Fails if it could not be applied
     /// locally.
     async fn apply(&self, batch: BatchId, items: Items) -> Result<(), ReplicaError> {
-        let (quorum, placement) = (&self.transactions.quorum, self.placement);
+        let quorum = &self.transactions.quorum;
+        let placement = self.placement;
         let mut applied = pin!(async {
             // The slot may have moved to other nodes since the batch was proposed.
             if placement.installed.me.is_some_and(|me| self.proposer.replicas().contains(&me)) {

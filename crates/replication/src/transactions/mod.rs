@@ -304,7 +304,8 @@ impl Transactions {
 
 impl Transaction {
     fn new(body: Body, required_acks: Option<u8>) -> Self {
-        let (timestamp_mode, delivery) = (TimestampMode::default(), Delivery::default());
+        let timestamp_mode = TimestampMode::default();
+        let delivery = Delivery::default();
         Self { body, required_acks, timestamp_mode, queue_position: None, delivery }
     }
 

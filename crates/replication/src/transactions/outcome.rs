@@ -52,7 +52,8 @@ impl Transactions {
         if let Some(is_committed) = self.outcomes.get(condition) {
             return Some(is_committed);
         }
-        let (replica, key) = (&self.quorum.replica, commit_record(condition.home));
+        let replica = &self.quorum.replica;
+        let key = commit_record(condition.home);
         replica.data.prefetch([&key]).await;
         let record = decode_object(replica.data.local_copy(&key).ok()?.item.object).ok()?;
         // A local copy may be stale, so it cannot prove an abort.

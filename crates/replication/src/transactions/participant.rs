@@ -110,7 +110,8 @@ impl Transactions {
         attempt: Attempt,
         caller: &Caller,
     ) -> oneshot::Receiver<AttemptReply> {
-        let (Attempt { id, now, step }, (reply_tx, reply)) = (attempt, oneshot::channel());
+        let Attempt { id, now, step } = attempt;
+        let (reply_tx, reply) = oneshot::channel();
         let Some(step) = step else { return reply };
         // Advance the hybrid logical clock past the home node's time.
         self.quorum.replica.clock.observe(Hlc(now));
@@ -120,7 +121,8 @@ impl Transactions {
             && participants.len() < ATTEMPTS_MAX
             && !caller.has_given_up()
         {
-            let ((requests, inbox), ended) = (mpsc::channel(2), caller.child_token());
+            let (requests, inbox) = mpsc::channel(2);
+            let ended = caller.child_token();
             let age = Age { since_ms: lock.since_ms, home: u16::try_from(lock.home).unwrap_or_default() };
             tokio::spawn(self.clone().serve_attempt(id, lock.home_node, age, inbox, ended.clone()));
             participants.insert(id, Inbox { requests, ended });
@@ -232,7 +234,8 @@ impl Participant<'_> {
     /// Locks the slots of some keys, and reads the keys.
     async fn lock(&mut self, lock: Lock) -> Result<AttemptReply, Blocked> {
         let Lock { keys, slot_bytes_max, accepts_local_copies, .. } = lock;
-        let (transactions, mut reply) = (self.transactions, AttemptReply::default());
+        let transactions = self.transactions;
+        let mut reply = AttemptReply::default();
         let mut keys_by_slot: BTreeMap<u16, Vec<Bytes>> = BTreeMap::new();
         keys.into_iter().for_each(|key| keys_by_slot.entry(slot(&key)).or_default().push(key));
         let to_lock: Vec<u16> =
@@ -279,7 +282,8 @@ impl Participant<'_> {
 
     /// Verifies the local copies that the last step has returned, if any. Returns whether the attempt may continue.
     async fn verify_copies(&mut self, requests: &mut mpsc::Receiver<Request>) -> bool {
-        let (transactions, mut reads) = (self.transactions, Vec::new());
+        let transactions = self.transactions;
+        let mut reads = Vec::new();
         for (&slot, held) in self.slots.range_mut(std::mem::take(&mut self.slots_of_step)) {
             reads.extend(held.unverified.take().map(|copies| (slot, held.verify(transactions, copies))));
         }
@@ -315,8 +319,8 @@ impl Participant<'_> {
             return Err(Blocked::retry(self.slots.keys().copied().chain(by_slot.into_keys())));
         };
         self.condition = Some(condition);
-        let (transactions, required_acks) =
-            (self.transactions, u8::try_from(required_acks).ok().filter(|&count| count > 0));
+        let transactions = self.transactions;
+        let required_acks = u8::try_from(required_acks).ok().filter(|&count| count > 0);
         let mut prepares = Vec::new();
         for (&slot, held) in &mut self.slots {
             let items = by_slot.remove(&slot).unwrap_or_default();
@@ -357,7 +361,8 @@ impl HeldSlot<'_> {
         bytes_max: usize,
         from: ReadFrom,
     ) -> Result<Found, BallotError> {
-        let (placement, leadership) = (&self.placement, &mut *self.guard.leadership);
+        let placement = &self.placement;
+        let leadership = &mut *self.guard.leadership;
         keys.iter().try_for_each(|key| transactions.quorum.limits.check_key(key))?;
         transactions.quorum.replica.data.prefetch(&keys).await;
         let ballot_to_fence = None;
@@ -366,7 +371,8 @@ impl HeldSlot<'_> {
             true => Leader::resume(transactions, placement, leadership)?,
         };
         // The home node needs the actor to compute this slot's writes.
-        let (actor, bytes) = (leader.actor(), transactions.stored_bytes(keys.iter())?);
+        let actor = leader.actor();
+        let bytes = transactions.stored_bytes(keys.iter())?;
         let found = if bytes > bytes_max {
             Found::WithheldBytes(bytes as u64)
         } else {
@@ -378,7 +384,8 @@ impl HeldSlot<'_> {
                 objects.into_iter().map(|(key, object)| (key, encode_object(&object))).collect()
             };
             let objects = objects.into_iter().map(|(key, object)| KeyObject { key, object });
-            let (actor_incarnation, actor_birth) = (actor.incarnation, actor.birth);
+            let actor_incarnation = actor.incarnation;
+            let actor_birth = actor.birth;
             Found::Objects(Objects { objects: objects.collect(), actor_incarnation, actor_birth })
         };
         // Dropping a `Leader` would end its ballot.
@@ -401,7 +408,8 @@ impl HeldSlot<'_> {
             if decode_object(copy).map_err(decode_error)? != object {
                 result = Err(BallotError::CopiesDiffer);
                 // Without read repair, a stale key that transactions only read would fail every first attempt.
-                let (token, epoch) = (self.placement.installed.view.token(&key), self.placement.placement_epoch);
+                let token = self.placement.installed.view.token(&key);
+                let epoch = self.placement.placement_epoch;
                 let _ = replica.data.merge_under_callers_guard(token, &key, object.encode(), epoch).await;
             }
         }
@@ -447,7 +455,8 @@ impl LocalCopies {
 
 /// Whether a quorum read can be expected to succeed. If not, it is better to fail in `Lock`, before other slots have prepared.
 fn is_quorum_up(transactions: &Transactions, placement: &SlotPlacement) -> bool {
-    let ((replicas, needed), peers) = (placement.lists().reading, &transactions.quorum.peers);
+    let (replicas, needed) = placement.lists().reading;
+    let peers = &transactions.quorum.peers;
     replicas.iter().filter(|&&member| peers.is_up(&placement.installed, member)).count() >= needed
 }
 
@@ -462,7 +471,10 @@ async fn for_all_slots<T, F: Future<Output = Result<T, BallotError>>>(
     }
     let operations: Vec<_> = operations.into_iter().map(with_slot).collect();
     let results: Vec<_> = stream::iter(operations).buffer_unordered(CONCURRENT_SLOTS_MAX).collect().await;
-    let (mut done, mut to_retry, mut failed, mut error) = (Vec::new(), Vec::new(), Vec::new(), None);
+    let mut done = Vec::new();
+    let mut to_retry = Vec::new();
+    let mut failed = Vec::new();
+    let mut error = None;
     for (slot, result) in results {
         let failure = match result {
             Ok(result) => {

@@ -40,7 +40,8 @@ impl Turns {
 
     /// Runs a program on the current thread, after those that are already waiting.
     async fn run<T>(&self, program: impl FnOnce() -> T) -> T {
-        let (_permit, started) = (self.permits.acquire_many(self.expected_us.load(Relaxed)).await, Instant::now());
+        let _permit = self.permits.acquire_many(self.expected_us.load(Relaxed)).await;
+        let started = Instant::now();
         let result = program();
         let elapsed_us = u32::try_from(started.elapsed().as_micros()).unwrap_or(SLICE_US).min(SLICE_US);
         self.expected_us.store(elapsed_us.max(self.expected_us.load(Relaxed) / 2), Relaxed);
@@ -115,7 +116,8 @@ impl Programs {
             return self.runner.run_read(program, &snapshot);
         }
         let thread = self.reading_threads.clone().try_acquire_owned().ok()?;
-        let (runner, program) = (self.runner.clone(), program.clone());
+        let runner = self.runner.clone();
+        let program = program.clone();
         let running = self.reader.run(Work::Transaction, move |_| {
             let _thread = thread;
             runner.run_read(&program, &snapshot)
@@ -166,7 +168,8 @@ impl Programs {
         program: &Bytes,
         snapshot: Snapshot,
     ) -> ProgramOutcome {
-        let (runner, program) = (self.runner.clone(), program.clone());
+        let runner = self.runner.clone();
+        let program = program.clone();
         let running = self.reader.run(work, move |_| {
             let _thread = thread;
             runner.run(&program, &snapshot)

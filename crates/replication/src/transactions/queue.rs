@@ -53,7 +53,9 @@ struct Queue {
 impl Queue {
     /// Dequeues the transactions for the next batch, and drops those whose clients no longer wait.
     fn take_batch(&mut self) -> Vec<QueuedTransaction> {
-        let (mut bytes, mut keys, mut slots) = (0, HashSet::new(), HashSet::new());
+        let mut bytes = 0;
+        let mut keys = HashSet::new();
+        let mut slots = HashSet::new();
         let Some(first) = self.waiting.front() else { return Vec::new() };
         let length_max = if first.needs_own_batch { 1 } else { BATCH_LENGTH_MAX };
         // The first transaction always fits, so the usual queue of one needs no accounting.
@@ -89,7 +91,8 @@ impl Transactions {
         keys: Vec<Bytes>,
         transaction: Transaction,
     ) -> Result<Bytes, AttemptError> {
-        let (time_limit, home) = (self.quorum.limits.request_timeout, slot(&keys[0]));
+        let time_limit = self.quorum.limits.request_timeout;
+        let home = slot(&keys[0]);
         let ticket = self.next_ticket.fetch_add(1, Relaxed);
         let arrived = Instant::now();
         let mut deadline = arrived + time_limit;
@@ -139,7 +142,8 @@ impl Transactions {
         mut keys: Vec<Bytes>,
         transaction: Transaction,
     ) -> Result<Bytes, AttemptError> {
-        let (replica, home) = (&self.quorum.replica, slot(&keys[0]));
+        let replica = &self.quorum.replica;
+        let home = slot(&keys[0]);
         // Stop waiting for other slots shortly before the request times out, in time to report that nothing was written.
         let deadline = Instant::now() + self.quorum.limits.request_timeout * 9 / 10;
         keys.sort_unstable();

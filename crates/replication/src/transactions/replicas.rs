@@ -67,7 +67,8 @@ impl Transactions {
         if self.quorum.replica.committer().is_broken() {
             return Err(RequestError::Storage(String::from("storage has failed; the node must restart")));
         }
-        let ((replicas, need), peers) = (placement.lists().reading, &self.quorum.peers);
+        let (replicas, need) = placement.lists().reading;
+        let peers = &self.quorum.peers;
         let others = replicas.iter().filter_map(|&member| peers.by_index(member));
         if need <= 1 || others.clone().any(|peer| peer.is_connected() || peer.is_connecting()) {
             return Ok(());
@@ -90,13 +91,17 @@ impl Transactions {
         proposer: &mut Proposer,
         shortening: Option<&Shortening>,
     ) -> Result<Step, BallotError> {
-        let (mut newer_epoch, mut failures) = (None, Vec::new());
+        let mut newer_epoch = None;
+        let mut failures = Vec::new();
         loop {
             // Each round of messages gets its own timeout, because both the prepare and the accept phase may wait for slow disks.
             let mut timer = pin!(sleep(self.quorum.limits.replica_timeout * 2));
-            let (round, mut requests) = (proposer.round(), Round::new(self, placement));
+            let round = proposer.round();
+            let mut requests = Round::new(self, placement);
             proposer.broadcasts().for_each(|(members, message)| requests.send(&members, message, shortening));
-            let (mut disk_full, mut is_uncertain, mut is_accepted) = (None, false, false);
+            let mut disk_full = None;
+            let mut is_uncertain = false;
+            let mut is_accepted = false;
             let step = loop {
                 let response = tokio::select! {
                     biased;

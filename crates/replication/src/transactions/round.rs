@@ -115,7 +115,8 @@ impl<'a> Round<'a> {
 
     /// Sends a message to replicas, which may include this node.
     pub(super) fn send(&mut self, members: &[MemberIndex], message: Message, shortening: Option<&Shortening>) {
-        let (quorum, placement) = (&self.transactions.quorum, self.placement);
+        let quorum = &self.transactions.quorum;
+        let placement = self.placement;
         let is_expected_to_accept = match &message {
             Message::Accept(proposal) | Message::AcceptIfCopiesMatch(proposal, _) => {
                 proposal.previous_writes.iter().all(|item| item.object.is_empty())
@@ -124,7 +125,9 @@ impl<'a> Round<'a> {
         };
         let me = placement.installed.me;
         // Each form of the message is encoded at most once.
-        let (mut whole, mut with_previous, mut without_previous) = (None, None, None);
+        let mut whole = None;
+        let mut with_previous = None;
+        let mut without_previous = None;
         let patched = shortening.and_then(|how| how.patched.as_ref());
         self.outstanding += members.len();
         for &member in members.iter().filter(|&&member| me != Some(member)) {
@@ -172,7 +175,8 @@ impl<'a> Round<'a> {
     }
 
     fn send_to_peer(&self, member: MemberIndex, request: PaxosMessage) {
-        let (peer, inbox) = (self.transactions.quorum.peers.by_index(member), self.inbox.clone());
+        let peer = self.transactions.quorum.peers.by_index(member);
+        let inbox = self.inbox.clone();
         let on_reply = move |result: PeerResult| inbox.push(member, result.into());
         // A Paxos request names a slot, so its key is empty.
         let sent = peer.ok_or(PeerError::Down).and_then(|peer| {
@@ -185,8 +189,10 @@ impl<'a> Round<'a> {
 
     /// Uses a task, so that the local work completes even if other replicas form a quorum first.
     fn answer_locally(&self, me: MemberIndex, message: Message) {
-        let (transactions, inbox) = (self.transactions.clone(), self.inbox.clone());
-        let (slot, placement_epoch) = (self.placement.slot, self.placement.placement_epoch);
+        let transactions = self.transactions.clone();
+        let inbox = self.inbox.clone();
+        let slot = self.placement.slot;
+        let placement_epoch = self.placement.placement_epoch;
         // This guard keeps garbage collection from removing tombstones while the task may still store an older value of a key.
         let operation = transactions.quorum.replica.grace_period_guard();
         tokio::spawn(Box::pin(async move {

@@ -48,7 +48,9 @@ pub(super) struct Run {
 impl Run {
     pub(super) fn new(replica: Arc<Replica>, home: u16, from: ReadFrom) -> Self {
         let local_hashes = (from == ReadFrom::LocalCopies).then(Vec::new);
-        let (clock, written, replies) = (replica.clock.stopped(), BTreeSet::new(), Vec::new());
+        let clock = replica.clock.stopped();
+        let written = BTreeSet::new();
+        let replies = Vec::new();
         let copies = Arc::new(WorkingCopies::new(replica, home));
         Self {
             copies,
@@ -69,7 +71,8 @@ impl Run {
         locks: &mut Locks<'_>,
         keys: BTreeSet<Bytes>,
     ) -> Result<(), BallotError> {
-        let (replica, home) = (self.copies.replica.clone(), self.copies.home);
+        let replica = self.copies.replica.clone();
+        let home = self.copies.home;
         replica.flushes.wait_for_announced(keys.iter()).await;
         // `locks` may still hold locks from an earlier run of the batch. The commit record is then needed even if all keys are in
         // the home slot.
@@ -126,7 +129,8 @@ impl Run {
     /// Adds a write of the home slot's commit record. Returns the condition under which the intents take effect. The condition holds
     /// once this write is decided.
     pub(super) fn write_commit_record(&mut self, ballot: BallotNumber) -> Result<CommitCondition, RequestError> {
-        let (home, key) = (self.copies.home, commit_record(self.copies.home));
+        let home = self.copies.home;
+        let key = commit_record(self.copies.home);
         let before = self.copies.get(&key).ok_or_else(|| unavailable("the commit record was not read"))?;
         // A wall time of 0 keeps the clock stopped.
         let wall_ms = 0;

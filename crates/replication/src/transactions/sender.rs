@@ -86,7 +86,8 @@ impl Sender {
         let id = TransactionId { sender: self.id, sequence: self.next_sequence.fetch_add(1, Relaxed) };
         let mut transaction = transaction.clone();
         transaction.delivery.id = Some(id);
-        let (home, limits) = (slot(&keys[0]), &self.quorum.limits);
+        let home = slot(&keys[0]);
+        let limits = &self.quorum.limits;
         let mut first_copy = pin!(self.forward(installed, leader, keys, &transaction, None));
         let result = self.quorum.unless_demoted(leader, home, &mut first_copy).await;
         let is_pending = result.is_none();
@@ -131,7 +132,8 @@ impl Sender {
     ) -> Option<Reply> {
         self.resent.inc();
         transaction.delivery.is_resent = true;
-        let (mut unknown_outcomes, mut refusal) = (0, AttemptError::Retry);
+        let mut unknown_outcomes = 0;
+        let mut refusal = AttemptError::Retry;
         while Instant::now() < until && unknown_outcomes < UNKNOWN_OUTCOMES_MAX {
             match self.send_copy(keys, &transaction, &execute).await {
                 Ok(reply) => return Some(Ok(reply)),
@@ -161,7 +163,8 @@ impl Sender {
         transaction: &Transaction,
         execute: impl Fn(Transaction) -> F,
     ) -> Reply {
-        let (installed, home) = (self.quorum.installed()?, slot(&keys[0]));
+        let installed = self.quorum.installed()?;
+        let home = slot(&keys[0]);
         let leader = acting_leader_of(&self.quorum, &installed, home)?;
         if installed.me == Some(leader) {
             return execute(transaction.clone()).await;

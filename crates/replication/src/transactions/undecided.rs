@@ -96,7 +96,8 @@ pub fn recover_pending_transactions(transactions: Arc<Transactions>) -> BoxFutur
         for round in (0..EXPIRY_ROUNDS).cycle() {
             tokio::time::sleep(RECOVERY_INTERVAL).await;
             let Some(installed) = transactions.quorum.ring.load() else { continue };
-            let (mut current, mut overdue) = (HashMap::new(), Vec::new());
+            let mut current = HashMap::new();
+            let mut overdue = Vec::new();
             for (slot, batch) in acceptor.undecided() {
                 let Ok(promised) = acceptor.promised(slot) else { continue };
                 // A newer promise means that another leader is deciding the batch, so `checks` restarts at 1.

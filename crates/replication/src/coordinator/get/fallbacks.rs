@@ -47,7 +47,8 @@ impl QuorumRead {
     /// Returns the hints that `fallback` stores for the key. Up to version 0.9.0, it returns only the one for the `target` replica.
     /// Returns empty bytes if the fallback has no hint, and `None` if it cannot be read.
     async fn read_hint(&self, fallback: MemberIndex, target: MemberIndex) -> Option<Bytes> {
-        let (quorum, key_read) = (&self.quorum, &self.key_read);
+        let quorum = &self.quorum;
+        let key_read = &self.key_read;
         // Hints are stored under their target's incarnation: the ID of its data directory.
         let incarnation = self.installed.view.member(target)?.incarnation;
         if self.installed.me == Some(fallback) {

@@ -64,7 +64,8 @@ impl Coordinator {
     }
 
     async fn read_group(&self, keys: &[Bytes], options: Consistency) -> Vec<Result<Object, RequestError>> {
-        let (quorum, uses_local_copies) = (&self.quorum, self.uses_local_copies(options));
+        let quorum = &self.quorum;
+        let uses_local_copies = self.uses_local_copies(options);
         quorum.replica.clock.wall.settled().await;
         quorum.replica.data.prefetch(keys.iter().filter(|_| uses_local_copies)).await;
         let Ok(installed) = quorum.installed() else { return vec![Err(RequestError::NoRing); keys.len()] };
@@ -110,7 +111,8 @@ impl Coordinator {
 impl Group<'_> {
     /// Adds a key to the queries. Returns `None` if it must be read on its own.
     fn add(&mut self, position: usize, key_read: &KeyRead) -> Option<Progress> {
-        let (quorum, &KeyRead { ref key, token, placement_epoch, needed, .. }) = (self.quorum, key_read);
+        let quorum = self.quorum;
+        let &KeyRead { ref key, token, placement_epoch, needed, .. } = key_read;
         let copy = match key_read.read_permit {
             Some(permit) => {
                 Some(quorum.replica.read(permit, |local| local.object(token, key, placement_epoch)).ok()??)
@@ -118,7 +120,8 @@ impl Group<'_> {
             None if key_read.accepts_lease => None,
             None => return None,
         };
-        let (replicas, peers) = (quorum.peers.ranked(&self.installed.placement(token).preference), needed - 1);
+        let replicas = quorum.peers.ranked(&self.installed.placement(token).preference);
+        let peers = needed - 1;
         let queries: SmallVec<[usize; 2]> =
             replicas.into_iter().filter_map(|member| self.query_for(member)).take(peers).collect();
         if queries.len() < peers || (copy.is_none() && !self.queries[*queries.first()?].expects_lease) {

@@ -41,7 +41,8 @@ impl QuorumRead {
     fn repair(&self, member: MemberIndex, merged: Bytes) {
         let KeyRead { ref key, token, placement_epoch, .. } = self.key_read;
         // The guard delays tombstone collection until the repair ends, so that the repair cannot resurrect a deleted key.
-        let (key, guard) = (key.clone(), self.operation.clone());
+        let key = key.clone();
+        let guard = self.operation.clone();
         if self.installed.me == Some(member) {
             let replica = self.quorum.replica.clone();
             tokio::spawn(async move {

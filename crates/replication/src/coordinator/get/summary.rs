@@ -54,11 +54,13 @@ impl Coordinator {
         copy: HashedValue,
         Read { command, now_ms, .. }: &Read,
     ) -> Option<Summary> {
-        let (replica, bytes) = (&self.quorum.replica, copy.value.len());
+        let replica = &self.quorum.replica;
+        let bytes = copy.value.len();
         if command.is_empty() {
             return (bytes >= SUMMARIZED_BYTES_MIN).then(|| Summary { hash: copy.hash, ..Summary::default() });
         }
-        let (object, flushed) = (decode_object(copy.value).ok()?, replica.flushes.time_of(key));
+        let object = decode_object(copy.value).ok()?;
+        let flushed = replica.flushes.time_of(key);
         let object = replica.flushes.without_flushed(key, object);
         let has_pages = referenced_collections(&object).next().is_some();
         if (bytes < SUMMARIZED_BYTES_MIN && !has_pages) || replica.clock.wall.is_in_doubt() {

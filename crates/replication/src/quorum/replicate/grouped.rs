@@ -103,8 +103,8 @@ impl Group {
                 replication.on_event(store_event(member, response));
             }
         };
-        let (no_key, epoch) =
-            (Bytes::new(), items.iter().map(|item| item.placement_epoch).max().unwrap_or_default());
+        let no_key = Bytes::new();
+        let epoch = items.iter().map(|item| item.placement_epoch).max().unwrap_or_default();
         if let Err(error) = peer.send(no_key, epoch, Operation::StoreAll(StoreAll { items }), on_reply.clone()) {
             on_reply(Err(error));
         }

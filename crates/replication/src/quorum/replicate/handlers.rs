@@ -59,7 +59,8 @@ impl QuorumClient {
     }
 
     async fn store(&self, installed: &InstalledRing, item: Item, supports_lease_holders: bool) -> Handled {
-        let (key, placement_epoch) = (&item.key, item.placement_epoch);
+        let key = &item.key;
+        let placement_epoch = item.placement_epoch;
         if let Err(error) = self.limits.check_key(key) {
             return Handled::Done(invalid_request(error));
         }

@@ -233,7 +233,8 @@ impl Acceptor {
         if !self.committer.has_disk_space() && self.undecided_batch(slot)? == Some(id) {
             items.clear();
         }
-        let (purpose, bytes) = (self.purpose_of_items(&items)?, items.iter().map(bytes_of).sum());
+        let purpose = self.purpose_of_items(&items)?;
+        let bytes = items.iter().map(bytes_of).sum();
         let decide = |record: &mut Record| {
             let accepted = record.decide(id);
             Ok((if accepted.is_empty() { items } else { accepted }, ()))
@@ -259,12 +260,14 @@ impl Acceptor {
         // Changes without an epoch need not be durable, so their commit can be deferred. A batch that is applied is already durable
         // in the records of a quorum.
         let reservation = if placement_epoch.is_none() { reservation.deferred() } else { reservation };
-        let (mut is_decided, mut is_wait_over) = (false, false);
+        let mut is_decided = false;
+        let mut is_wait_over = false;
         let change_record = |current: Option<Bytes>| {
             placement_epoch
                 .map_or(Ok(()), |placement_epoch| self.data.admit(slot_token(slot), placement_epoch))?;
             let mut record = decode(current.clone())?;
-            let (undecided_before, promised_before) = (record.undecided(), record.promised());
+            let undecided_before = record.undecided();
+            let promised_before = record.promised();
             Invariant::UndecidedSlotIsFlagged
                 .check(undecided_before.is_none() || self.records.may_be_undecided(slot));
             let (items, result) = change(&mut record)?;

@@ -38,7 +38,8 @@ impl Acceptor {
     /// Returns whether the items contain live objects whose total size is at least that of all the objects that the items replace.
     /// Items that equal the local copy are ignored.
     fn adds_data(&self, items: &[Item]) -> Result<bool, ReplicaError> {
-        let (mut added_bytes, mut replaced_bytes) = (0, 0);
+        let mut added_bytes = 0;
+        let mut replaced_bytes = 0;
         // Skip commit records, the internal keys that record the commit of cross-slot transactions. They are small, and cross-slot
         // deletions need them.
         for Item { key, object } in

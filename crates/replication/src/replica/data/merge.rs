@@ -87,7 +87,8 @@ impl ObjectStore {
     ) -> Result<Option<Submitted>, ReplicaError> {
         self.prefetch([key]).await;
         let local = self.table.read(&temporary_key(token, key))?.map(|stored| Object::decode(stored.value));
-        let (local, object) = (local.transpose()?.unwrap_or_default(), Object::decode(incoming.clone())?);
+        let local = local.transpose()?.unwrap_or_default();
+        let object = Object::decode(incoming.clone())?;
         let is_new = local.merge(&object).without_lost_overwrites() != local;
         let purpose = if is_new { Purpose::Handoff } else { Purpose::Deletion };
         self.merge_from(Origin::Request(purpose), token, key, incoming, placement_epoch).await
@@ -156,7 +157,8 @@ impl ObjectStore {
         if current == incoming {
             return Ok(None);
         }
-        let (local_bytes, local) = (current.len(), Object::decode(current)?);
+        let local_bytes = current.len();
+        let local = Object::decode(current)?;
         self.actors.invalidate_returned(token, Some(&local), object.counters());
         // The stored value may be from before a restart, or from a time at which this node's own clock was ahead.
         if let Some(stored) = local.max_timestamp().filter(|&stored| Some(stored) > object.max_timestamp()) {
@@ -181,7 +183,8 @@ impl ObjectStore {
         change: impl FnOnce(Option<Bytes>) -> Result<(Option<Bytes>, Items, R), ReplicaError>,
     ) -> Result<(R, Option<Submitted>), ReplicaError> {
         // The keys of the merged items, and the newest timestamp in each.
-        let (mut keys, mut timestamps) = (SmallVec::<[Bytes; 1]>::new(), SmallVec::<[Option<Hlc>; 1]>::new());
+        let mut keys = SmallVec::<[Bytes; 1]>::new();
+        let mut timestamps = SmallVec::<[Option<Hlc>; 1]>::new();
         let change_record = |current: Option<Bytes>| {
             let (record, items, result) = change(current)?;
             let items = items.into_iter().filter(|item| !item.object.is_empty());

@@ -51,7 +51,8 @@ impl ObjectStore {
 
     /// Corrects the index for all entries or objects. Returns `false` if entries were left out because the disk was full.
     async fn reindex_all(&self, space: Keyspace) -> bool {
-        let (mut range, mut is_complete) = (Some(ScanRange::everything()), true);
+        let mut range = Some(ScanRange::everything());
+        let mut is_complete = true;
         while let Some(rest) = &range {
             // The reserve of a full disk is needed for deletions, so only garbage is indexed then.
             let is_full = space == Keyspace::Data && !self.table.committer.has_disk_space();

@@ -21,7 +21,8 @@ impl ObjectStore {
         let mut removals = Vec::with_capacity(digests.len());
         for (storage_key, digest) in digests {
             let Some((token, _)) = token_and_key(&storage_key) else { continue };
-            let (leaf, reservation) = (leaf(token), self.table.committer.reserve_maintenance().await.deferred());
+            let leaf = leaf(token);
+            let reservation = self.table.committer.reserve_maintenance().await.deferred();
             let confirmed = &mut confirmed_checksums[leaf - first_leaf];
             // Check the ring under the key's lock, so that a write admitted by a newer ring is ordered after this removal.
             let is_current =

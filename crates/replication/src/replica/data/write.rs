@@ -93,7 +93,9 @@ impl ObjectStore {
         write: &Write,
         mode: TimestampMode,
     ) -> Result<CoordinatedWrite, ReplicaError> {
-        let (token, stored, undecided_timestamp) = (None, None, None);
+        let token = None;
+        let stored = None;
+        let undecided_timestamp = None;
         self.apply_write(token, key, stored, undecided_timestamp, write, mode)
     }
 

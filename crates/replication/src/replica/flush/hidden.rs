@@ -94,7 +94,8 @@ impl Flushes {
         database: Database,
         slots: impl IntoIterator<Item = usize>,
     ) -> Result<u64, ReplicaError> {
-        let (mut visible, mut slots_to_scan) = (0, Vec::new());
+        let mut visible = 0;
+        let mut slots_to_scan = Vec::new();
         let counters = self.counters.database(database);
         for slot in slots {
             match counters.keys_since_flush(slot) {
@@ -158,7 +159,8 @@ impl Flushes {
         let (first, last) = slot_tokens(u16::try_from(slot).unwrap_or_default());
         let flushes = self.clone();
         let scan = move |engine: &dyn Engine| {
-            let (mut visible, mut has_hidden) = (0, false);
+            let mut visible = 0;
+            let mut has_hidden = false;
             engine.visit(Keyspace::Data, &ScanRange::tokens(first, last), &mut |storage_key, encoded| {
                 if let Some((_, key)) = token_and_key(storage_key)
                     && let Ok(object) = Object::decode(Bytes::copy_from_slice(encoded))

@@ -20,7 +20,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 pub async fn run_checkpointer(replica: Arc<Replica>, reserve_bytes: u64) {
     let log = replica.committer().summary_log();
     let header = replica.reader().run(Work::Scan, |engine| Header::load(engine).ok().flatten()).await;
-    let (Some(mut last_fold), mut bytes_at_last_fold) = (header, 0) else { return };
+    let Some(mut last_fold) = header else { return };
+    let mut bytes_at_last_fold = 0;
     // Fold even if the disk is too full for new data: deletions keep growing the log, and folding frees more space than it uses.
     let has_space = || {
         let is_enough = |disk: DiskSpace| disk.bytes_free >= reserve_bytes / 4 + FREE_BYTES_MIN;
@@ -28,7 +29,8 @@ pub async fn run_checkpointer(replica: Arc<Replica>, reserve_bytes: u64) {
     };
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
-        let (Some(end), bytes) = (log.next_number(), log.bytes()) else { return };
+        let Some(end) = log.next_number() else { return };
+        let bytes = log.bytes();
         let time = |times: &[u64], database: usize| times.get(database).copied().unwrap_or(0);
         let is_newer =
             |cleared: &Vec<u64>| (0..cleared.len()).any(|at| cleared[at] > time(&last_fold.cleared_until, at));
@@ -72,8 +74,8 @@ async fn fold_log(replica: &Replica, end: u64) -> Result<(), ReplicaError> {
 /// # Errors
 /// Fails if the engine fails. Nothing is saved in that case.
 pub fn save_counters(replica: &Replica) -> Result<bool, EngineError> {
-    let (engine, counts) =
-        (replica.engine().as_ref(), counters_codec::encode(&replica.summary.counters, &replica.summary.leaves));
+    let engine = replica.engine().as_ref();
+    let counts = counters_codec::encode(&replica.summary.counters, &replica.summary.leaves);
     // The overlay holds the writes that are not committed yet. A write is counted and added to the overlay under one lock. So
     // if no write is pending there and no commit has failed, the counters match the engine's contents.
     if replica.committer().failed_commits() > 0 || replica.data.has_pending_writes() {

@@ -19,7 +19,9 @@ const REMOVED_BYTES_MAX: usize = 1 << 20;
 
 /// Limits the log's size and removes obsolete records, for as long as the node runs.
 pub async fn run_key_log_trimmer(replica: Arc<Replica>, limits: Arc<Limits>) {
-    let (log, mut epochs, mut removed_until) = (replica.committer().key_log(), replica.ring.watch(), 0);
+    let log = replica.committer().key_log();
+    let mut epochs = replica.ring.watch();
+    let mut removed_until = 0;
     loop {
         let bytes = log.bytes();
         if bytes > 0 && bytes > key_log_bytes_max(&replica, &limits) {

@@ -61,8 +61,8 @@ impl WaitQueueTable {
                 }
             };
             // Copy the bytes, because a slice would retain the whole request buffer.
-            let (key, condition) =
-                (Bytes::copy_from_slice(&awaited.key), Bytes::copy_from_slice(&awaited.condition));
+            let key = Bytes::copy_from_slice(&awaited.key);
+            let condition = Bytes::copy_from_slice(&awaited.condition);
             queues.entry(AwaitedKey { key, condition }).or_insert_with(new_queue).enter(since_ms, client, now_ms);
         }
         self.has_queues.store(!queues.is_empty(), Ordering::SeqCst);
@@ -93,7 +93,8 @@ impl WaitQueueTable {
         if !self.has_queues.load(Ordering::SeqCst) {
             return;
         }
-        let (queues, mut changed) = (self.queues.lock(), self.changed.lock());
+        let queues = self.queues.lock();
+        let mut changed = self.changed.lock();
         for key in keys {
             // The empty condition sorts first among the queues of a key.
             let first = AwaitedKey { key: key.clone(), condition: Bytes::new() };
@@ -201,7 +202,8 @@ impl WaitQueueTable {
 
     /// Calls `f` on every queue of these keys, and returns the results.
     fn map_queues<R>(&self, keys: &[Bytes], mut f: impl FnMut(&mut WaitQueue<ClientId>) -> R) -> Vec<R> {
-        let (mut queues, mut results) = (self.queues.lock(), Vec::new());
+        let mut queues = self.queues.lock();
+        let mut results = Vec::new();
         for key in keys {
             // The empty condition sorts first among the queues of a key.
             let first = AwaitedKey { key: key.clone(), condition: Bytes::new() };

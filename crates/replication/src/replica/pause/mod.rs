@@ -38,7 +38,8 @@ struct Pause {
 impl Pauses {
     /// Starts a pause, and returns its expiry time.
     pub fn start(&self, snapshot_id: u64) -> Instant {
-        let (mut pauses, now) = (self.0.lock(), Instant::now());
+        let mut pauses = self.0.lock();
+        let now = Instant::now();
         pauses.retain(|_, pause| pause.until > now);
         let new = Pause { until: now + PAUSE_MAX, is_snapshot_due: false, hold: None, capture: None };
         pauses.entry(snapshot_id).or_insert(new).until
@@ -72,7 +73,8 @@ impl Pauses {
         snapshot_id: u64,
         capture: Capture,
     ) -> Option<CancellationToken> {
-        let (mut pauses, hold) = (self.0.lock(), CancellationToken::new());
+        let mut pauses = self.0.lock();
+        let hold = CancellationToken::new();
         let pause = pauses.get_mut(&snapshot_id)?;
         (pause.hold, pause.capture) = (Some(hold.clone().drop_guard()), Some(capture));
         Some(hold)

@@ -391,7 +391,11 @@ impl Counters {
     fn decode_slots(bytes: &mut Bytes) -> Option<Self> {
         let mut read_slot = || {
             let mut count = || decode_count(bytes).map(AtomicI64::new);
-            let (live, live_internal, items, size, dead) = (count()?, count()?, count()?, count()?, count()?);
+            let live = count()?;
+            let live_internal = count()?;
+            let items = count()?;
+            let size = count()?;
+            let dead = count()?;
             let due_ms = AtomicU64::new(bytes.try_get_u64_le().ok()?);
             Some(SlotCounters { live, live_internal, items, bytes: size, dead, due_ms })
         };

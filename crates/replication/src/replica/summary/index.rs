@@ -130,7 +130,8 @@ pub(in crate::replica) fn changes(
     before: Option<Position>,
     after: Option<Position>,
 ) -> impl Iterator<Item = Mutation> + use<> {
-    let (space, has_moved) = (Keyspace::Index, before != after);
+    let space = Keyspace::Index;
+    let has_moved = before != after;
     let key =
         |position: Option<Position>| position.filter(|_| has_moved).map(|position| position.key(storage_key));
     let removal = key(before).map(|key| Mutation::Remove { space, key });

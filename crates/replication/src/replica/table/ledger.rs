@@ -51,7 +51,8 @@ impl Ledger {
         submission: &mut Submission,
     ) {
         let Some((token, key)) = token_and_key(storage_key) else { return };
-        let (old, new) = (before.stats, after.stats);
+        let old = before.stats;
+        let new = after.stats;
         submission.changes.extend(index::changes(storage_key, old.position(), new.position()));
         let hash_delta = after.hash.wrapping_sub(before.hash);
         self.leaves.add(leaf(token), hash_delta);
@@ -89,10 +90,14 @@ pub(in crate::replica) fn replay(
     cleared_until: &mut [u64],
 ) -> Option<()> {
     while !record.is_empty() {
-        let (leaf, hash_delta) = (usize::from(record.try_get_u16_le().ok()?), record.try_get_u64_le().ok()?);
+        let leaf = usize::from(record.try_get_u16_le().ok()?);
+        let hash_delta = record.try_get_u64_le().ok()?;
         let bytes = record.try_get_i32_le().ok()?.into();
         let mut count = || record.try_get_i8().ok().map(i64::from);
-        let (live, page_database, items, dead) = (count()?, count()?, count()?, count()?);
+        let live = count()?;
+        let page_database = count()?;
+        let items = count()?;
+        let dead = count()?;
         let page_database = u8::try_from(page_database - PAGE_DATABASE_OFFSET).unwrap_or(0);
         let flags = record.try_get_u8().ok()?;
         let due_ms = if flags & HAS_DUE == 0 { None } else { Some(record.try_get_u64_le().ok()?) };

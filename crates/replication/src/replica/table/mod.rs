@@ -132,7 +132,8 @@ impl Shard {
             FxBuildHasher,
             DefaultLifecycle::default(),
         );
-        let (pending, digests) = (HashMap::default(), Digests::new(cache_bytes));
+        let pending = HashMap::default();
+        let digests = Digests::new(cache_bytes);
         Self { pending, cache, digests, cached_bytes_max: cache_bytes / 4, finished_changes: 0 }
     }
 
@@ -339,10 +340,12 @@ impl Table {
         if uncached.is_empty() {
             return None.into();
         }
-        let (table, threads) = (self.clone(), if self.reader.is_slow() { PREFETCH_THREADS_MAX } else { 1 });
+        let table = self.clone();
+        let threads = if self.reader.is_slow() { PREFETCH_THREADS_MAX } else { 1 };
         let fetch_all = async move {
             let fetches = uncached.chunks(uncached.len().div_ceil(threads)).map(|keys| {
-                let (handle, keys) = (table.clone(), keys.to_vec());
+                let handle = table.clone();
+                let keys = keys.to_vec();
                 table.reader.run(Work::Lookup, move |_| keys.iter().for_each(|key| fetch(&handle, key)))
             });
             join_all(fetches.collect::<Vec<_>>()).await;

@@ -22,7 +22,8 @@ pub(in crate::replica) fn count_all(
     engine: &dyn Engine,
     flush_times: &[u64],
 ) -> Result<(Counters, Leaves), EngineError> {
-    let (counters, leaves) = (Counters::default(), Leaves::default());
+    let counters = Counters::default();
+    let leaves = Leaves::default();
     counters.record_flushes(flush_times);
     let ranges = token_ranges(engine.scan_concurrency());
     let count_one = |(first, last)| count_range(engine, first, last, &counters, &leaves);
@@ -80,7 +81,9 @@ pub(in crate::replica) fn recount_on_rollback(
     counters: &Arc<Counters>,
     leaves: &Arc<Leaves>,
 ) {
-    let (engine, counters, leaves) = (engine.clone(), counters.clone(), leaves.clone());
+    let engine = engine.clone();
+    let counters = counters.clone();
+    let leaves = leaves.clone();
     overlay.on_rollback(Box::new(move |storage_key, rolled_back| {
         let Some((token, key)) = token_and_key(storage_key) else { return };
         // If the engine cannot be read, it will be reopened, and the counters are rebuilt then.

@@ -63,7 +63,8 @@ impl Table {
         reservation: Reservation,
         decide: impl FnOnce(Option<Bytes>) -> Result<(Option<V>, R), E>,
     ) -> Result<(R, Option<Submitted>), E> {
-        let (mut shard, mut submission) = (self.overlay.shard(key).lock(), Submission::default());
+        let mut shard = self.overlay.shard(key).lock();
+        let mut submission = Submission::default();
         let old = self.current(&shard, key)?;
         let (new, result) = decide(old.as_ref().map(|hashed| hashed.value.clone()))?;
         match new {
@@ -91,7 +92,8 @@ impl Table {
         decide: impl FnOnce(Option<Bytes>) -> Result<RecordChange<R>, E>,
         mut merge: impl FnMut(&[u8], Option<Bytes>, Bytes) -> Result<Option<NewValue>, E>,
     ) -> Result<(R, Option<Submitted>), E> {
-        let (mut record_shard, mut submission) = (self.overlay.shard(key).lock(), Submission::default());
+        let mut record_shard = self.overlay.shard(key).lock();
+        let mut submission = Submission::default();
         let RecordChange { record, objects: mut incoming, result } =
             decide(self.current(&record_shard, key)?.map(|hashed| hashed.value))?;
         let overlay = &object_space.overlay;

@@ -42,7 +42,8 @@ impl FutureTimestamps {
 
     /// Returns a test of whether a timestamp may have been ahead when it arrived, or `None` if no such timestamp still matters.
     pub(super) fn filter(&self, now_ms: impl FnOnce() -> u64) -> Option<impl Fn(Hlc) -> bool> {
-        let (near_ms, distant_ms) = (self.near_ms.load(SeqCst), self.distant_ms.load(SeqCst));
+        let near_ms = self.near_ms.load(SeqCst);
+        let distant_ms = self.distant_ms.load(SeqCst);
         let now_ms = (near_ms.max(distant_ms) > 0).then(now_ms)?;
         // `record` ignores a timestamp that leads the wall clock by less than `SKEW_TOLERANCE_MS`. Such a timestamp may be higher than
         // the recorded one, so allow that margin.

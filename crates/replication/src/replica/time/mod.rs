@@ -114,7 +114,8 @@ impl NodeClock {
     pub(super) fn rewind(&self, floor: Hlc, may_have_written: bool) {
         let wall_ms = self.now_ms();
         let mut clock = self.logical.lock();
-        let (now, rewound) = (clock.now(wall_ms), Hlc::from_wall(wall_ms).max(floor));
+        let now = clock.now(wall_ms);
+        let rewound = Hlc::from_wall(wall_ms).max(floor);
         if now > rewound.plus_ms(Clock::DRIFT_MAX_MS) {
             self.latest_before_rewind.fetch_max(if may_have_written { now.0 } else { 0 }, SeqCst);
             self.rewinds.fetch_add(1, SeqCst);

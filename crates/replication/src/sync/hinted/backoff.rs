@@ -88,7 +88,8 @@ impl Backoff {
 
     /// Returns whether a pass is due now, and if so, marks it as started.
     pub(super) fn try_start(&mut self, target: Uuid, conditions: DeliveryConditions, now: Instant) -> bool {
-        let (mut interval, mut oldest_ms) = (self.initial_interval, None);
+        let mut interval = self.initial_interval;
+        let mut oldest_ms = None;
         if let Some(last) = self.latest_passes.get(&target) {
             let is_unchanged = last.conditions == conditions;
             if last.is_running || (is_unchanged && now < last.next_at) {
