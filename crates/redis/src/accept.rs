@@ -92,8 +92,10 @@ pub async fn serve<I, IO>(
     server.broker.client_lister.get_or_init(|| Box::new(ServerClientLister(Arc::downgrade(&server))));
     let mut maintenance = tokio::time::interval(MAINTENANCE_INTERVAL);
     maintenance.set_missed_tick_behavior(MissedTickBehavior::Skip);
-    let (mut connections, mut evacuation) = (JoinSet::new(), Evacuation::default());
-    let (mut incoming, mut held) = (pin!(incoming), HeldConnections::new());
+    let mut connections = JoinSet::new();
+    let mut evacuation = Evacuation::default();
+    let mut incoming = pin!(incoming);
+    let mut held = HeldConnections::new();
     loop {
         let accepted = tokio::select! {
             biased;

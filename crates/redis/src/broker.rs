@@ -212,7 +212,8 @@ impl Broker {
             sequences.record(origin, message, published_at);
             sequences
         });
-        let (mut delivered, mut copied) = (0, None);
+        let mut delivered = 0;
+        let mut copied = None;
         self.for_each_subscriber(message, |listener @ Listener { mailbox, since }, pattern| {
             let is_repeated = mailbox
                 .resumed_after

@@ -5,7 +5,8 @@
 /// The worst-case time is proportional to `pattern.len() * text.len()`, because a mismatch backtracks only to the most recent `*`.
 #[must_use]
 pub fn matches(pattern: &[u8], text: &[u8]) -> bool {
-    let (mut pattern_index, mut text_index) = (0, 0);
+    let mut pattern_index = 0;
+    let mut text_index = 0;
     // For the most recent `*`: the pattern index after it, and the text index at which its match ends. After a mismatch, the `*`
     // absorbs one more byte, and matching resumes there.
     let mut star: Option<(usize, usize)> = None;

@@ -175,7 +175,8 @@ impl<'a> Store<'a> {
     /// Writes a collection as a single value, and preserves the key's expiry time. Must be called in a transaction, because
     /// otherwise one of two concurrent writes would be lost.
     pub(crate) async fn write_packed(&self, key: &Bytes, kind: Kind, data: &[u8]) -> Result<(), CommandError> {
-        let (bytes, bytes_max) = (data.len() as u64, self.inner.limits().collection_bytes_max as u64);
+        let bytes = data.len() as u64;
+        let bytes_max = self.inner.limits().collection_bytes_max as u64;
         if bytes > bytes_max {
             return Err(CommandError::Refused(Refusal::TooLarge { bytes, bytes_max }));
         }

@@ -94,8 +94,10 @@ impl Script {
 impl ScriptCache {
     /// Caches a script that a client runs with `EVAL`.
     pub(crate) fn insert_evaluated(&self, tenant: Bytes, text: Bytes, now_ms: u64) {
-        let (script, mut state) = (Script::new(tenant, text, now_ms), self.state.lock());
-        let (key, loaded_ms) = (script.key(), now_ms.max(state.flushed_ms + 1));
+        let script = Script::new(tenant, text, now_ms);
+        let mut state = self.state.lock();
+        let key = script.key();
+        let loaded_ms = now_ms.max(state.flushed_ms + 1);
         match state.entries.get_mut(&key).filter(|entry| entry.validated_at.is_none()) {
             Some(entry) => {
                 entry.script.loaded_ms = loaded_ms.max(entry.script.loaded_ms);
@@ -121,7 +123,8 @@ impl ScriptCache {
 
     /// Returns the text of a script, whichever tenant has loaded it, and records that `tenant` uses it.
     pub(crate) fn get(&self, digest: Digest, tenant: &Bytes, now_ms: u64) -> Option<Bytes> {
-        let (key, mut state) = ((digest, tenant.clone()), self.state.lock());
+        let key = (digest, tenant.clone());
+        let mut state = self.state.lock();
         if !state.entries.get(&key).is_some_and(Entry::is_valid) {
             let mut entry = state.find(digest, Entry::is_valid)?.clone();
             entry.script.tenant = tenant.clone();
@@ -159,7 +162,8 @@ impl ScriptCache {
 
     /// Returns some of the scripts that are waiting to be copied to another node. Only the last exceeds `bytes_max` in total.
     pub fn unsent(&self, bytes_max: usize) -> Vec<Script> {
-        let (state, mut bytes) = (self.state.lock(), 0);
+        let state = self.state.lock();
+        let mut bytes = 0;
         let scripts = state.unsent.iter().filter_map(|key| Some(&state.entries.get(key)?.script));
         let fits = |script: &&Script| {
             bytes += script.bytes();

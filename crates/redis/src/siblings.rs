@@ -127,7 +127,8 @@ pub async fn write(
     write: Write,
     options: Consistency,
 ) -> Result<Written, RequestError> {
-    let (payload, expires) = (write.payload.clone(), write.expires_at_ms.is_some());
+    let payload = write.payload.clone();
+    let expires = write.expires_at_ms.is_some();
     let result = store.put(key.clone(), write, options).await;
     if store.broker().events.has_subscribers() {
         let event = |name| KeyEvent::new(key.clone(), name);

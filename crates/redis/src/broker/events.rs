@@ -368,7 +368,8 @@ impl EventRegistry {
     /// Records a node's announced subscriptions. Ignores them if the node's recorded announcement has a later timestamp, and arrived
     /// within the last `REORDER_WINDOW`.
     pub fn record_announcement(&self, node: Uuid, subscriptions: EventSubscriptions, timestamp: u64) {
-        let (mut state, now) = (self.state.write(), Instant::now());
+        let mut state = self.state.write();
+        let now = Instant::now();
         // An older timestamp is accepted after `REORDER_WINDOW`, because a node may have restarted with its clock set back.
         // The previous announcement arrived `ANNOUNCEMENT_TTL` before its `expires_at`.
         let may_replace = |previous: &Announcement| {
@@ -385,7 +386,8 @@ impl EventRegistry {
 
     /// Removes expired announcements.
     pub fn remove_expired_announcements(&self) {
-        let (mut state, now) = (self.state.write(), Instant::now());
+        let mut state = self.state.write();
+        let now = Instant::now();
         state.nodes.retain(|_, announcement| announcement.expires_at > now);
         self.has_subscribers
             .store(state.nodes.values().any(|announcement| !announcement.subscriptions.is_empty()), SeqCst);

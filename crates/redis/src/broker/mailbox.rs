@@ -40,7 +40,9 @@ impl Mailbox {
     /// Creates an empty mailbox with a capacity of `bytes_max` bytes.
     #[must_use]
     pub fn new(bytes_max: usize) -> Self {
-        let (messages, bytes, has_overflowed) = (Mutex::default(), AtomicUsize::new(0), AtomicBool::new(false));
+        let messages = Mutex::default();
+        let bytes = AtomicUsize::new(0);
+        let has_overflowed = AtomicBool::new(false);
         Self {
             messages,
             bytes,

@@ -78,8 +78,8 @@ fn candidate_events(database: Database, spec: &Spec, arguments: &[Bytes]) -> Vec
                 return Vec::new();
             }
             // If a key is given twice, the `MSET` family publishes two events for it, and other commands publish one.
-            let (keeps_duplicates, mut seen) =
-                (matches!(spec.id, Id::Mset | Id::Msetnx | Id::Msetex), HashSet::new());
+            let keeps_duplicates = matches!(spec.id, Id::Mset | Id::Msetnx | Id::Msetex);
+            let mut seen = HashSet::new();
             let keys = spec.keys_of(arguments).filter(|&key| keeps_duplicates || seen.insert(key));
             keys.map(|key| (database.stored_key(key), name)).collect()
         }

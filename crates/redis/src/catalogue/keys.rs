@@ -123,7 +123,8 @@ pub(super) fn georadius_destination(arguments: &[Bytes]) -> Option<&Bytes> {
         |word: &Bytes| [&b"store"[..], b"storedist"].iter().any(|name| word.eq_ignore_ascii_case(name));
     // Options start at index 5 in GEORADIUSBYMEMBER, and at 6 in GEORADIUS. The unit that GEORADIUS has at index 5 is skipped below.
     let first_option = 5;
-    let (mut words, mut destination) = (arguments.get(first_option..)?.iter(), None);
+    let mut words = arguments.get(first_option..)?.iter();
+    let mut destination = None;
     while let Some(word) = words.next() {
         destination = if is_store_option(word) { words.next().or(destination) } else { destination };
     }

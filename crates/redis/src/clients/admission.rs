@@ -106,7 +106,8 @@ impl Admission {
         if free > 0 {
             return Ok(state.grant(count.min(free.max(TURN_PERMITS_MAX))));
         }
-        let ((sender, turn), count) = (oneshot::channel(), count.min(TURN_PERMITS_MAX));
+        let (sender, turn) = oneshot::channel();
+        let count = count.min(TURN_PERMITS_MAX);
         state.waiting += count;
         state.queue.push_back(Waiter { count, since: Instant::now(), sender });
         Err(turn)

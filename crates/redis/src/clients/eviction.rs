@@ -119,7 +119,8 @@ impl Evictor {
     /// largest until the rest pin at most `tolerated_bytes`. Then evicts the largest subscribers until subscriptions use at most
     /// `tolerated_bytes` too. Returns the bytes that are about to be released.
     pub(crate) fn reclaim(&self) -> usize {
-        let (mut registry, now) = (self.registry.lock(), Instant::now());
+        let mut registry = self.registry.lock();
+        let now = Instant::now();
         if registry.searched_at.is_some_and(|at| now < at + SEARCH_INTERVAL) {
             return 0;
         }

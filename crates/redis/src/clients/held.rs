@@ -87,7 +87,8 @@ impl<IO: ClientIo> HeldConnections<IO> {
         let vacancies = admission.vacancies();
         let all_fit = self.connections.len() <= vacancies;
         let is_overloaded = !all_fit || self.is_in_aftermath();
-        let (mut admitted, mut refused) = (Vec::new(), Vec::new());
+        let mut admitted = Vec::new();
+        let mut refused = Vec::new();
         let affordable = (vacancies / VACANCIES_PER_REFUSAL).max(BUSY_REFUSALS_MIN);
         let refusals_max = if admission.has_queue() { affordable } else { HELD_MAX };
         for (io, endpoints, since) in std::mem::take(&mut self.connections).into_iter().rev() {

@@ -42,7 +42,8 @@ pub struct Memory {
 impl Memory {
     /// Creates the accounting for the client memory limit in `limits`.
     pub fn new(limits: &Limits) -> Self {
-        let (held_bytes, typical_bytes) = (AtomicUsize::new(0), AtomicUsize::new(0));
+        let held_bytes = AtomicUsize::new(0);
+        let typical_bytes = AtomicUsize::new(0);
         Self { held_bytes, bytes_max: limits.client_bytes_max, typical_bytes, evictor: Evictor::new(limits) }
     }
 

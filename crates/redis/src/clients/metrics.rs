@@ -148,7 +148,8 @@ impl FrontEndMetrics {
 
     /// Samples the totals and updates the rates. Call it about once a second.
     pub(crate) fn update_rates(&self) {
-        let (now, totals) = (Instant::now(), self.lifetime_totals());
+        let now = Instant::now();
+        let totals = self.lifetime_totals();
         let mut last_sample = self.last_sample.lock();
         let (sampled_at, sampled_totals, _) = *last_sample;
         let rates =

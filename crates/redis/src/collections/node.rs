@@ -354,7 +354,9 @@ impl Node {
     /// Decodes the output of [`encode`](Node::encode). Returns `None` if it is corrupt.
     pub(super) fn decode(stored: Bytes) -> Option<Self> {
         let content = &stored[..];
-        let (level, bytes, mut offset) = (*content.first()?, content.len() - 1, 1);
+        let level = *content.first()?;
+        let bytes = content.len() - 1;
+        let mut offset = 1;
         // A larger page consists mostly of a few long items.
         let capacity = |item_bytes: usize| bytes.min(PAGE_BYTES_MAX) / item_bytes + 1;
         if level == LEAF_LEVEL {

@@ -31,7 +31,8 @@ pub(crate) async fn execute(store: &Store<'_>, arguments: &[Bytes]) -> Result<Re
 /// `GET key [BYTES bytes [AFTER context]]`: returns the key's type, its siblings and their context. A deletion is a sibling whose
 /// value is null. With `BYTES`, the reply is one page, and says whether there are more.
 async fn get(store: &Store<'_>, key: &Bytes, options: &[Bytes]) -> Result<Reply, CommandError> {
-    let (mut bytes_max, mut after) = (None, Context::default());
+    let mut bytes_max = None;
+    let mut after = Context::default();
     for option in options.chunks(2) {
         match (option[0].to_ascii_lowercase().as_slice(), option.get(1)) {
             (b"bytes", Some(bytes)) => bytes_max = Some(parse_positive(bytes).ok_or(CommandError::NotInteger)?),
@@ -40,7 +41,8 @@ async fn get(store: &Store<'_>, key: &Bytes, options: &[Bytes]) -> Result<Reply,
         }
     }
     let reply_bytes_max = store.limits().connection_reply_bytes_max;
-    let (stored_key, options) = (store.stored_key(key), store.scope.consistency);
+    let stored_key = store.stored_key(key);
+    let options = store.scope.consistency;
     let found = match store.cluster() {
         Ok(cluster) => cluster.find(stored_key, options).await?,
         Err(_) => store.get(stored_key, options).await?.into(),
@@ -80,7 +82,8 @@ fn sibling_reply(string: Option<Bytes>, timestamp: Hlc, expires_at_ms: Option<u6
 /// `PUT key value [CONTEXT context] [EX seconds | PX milliseconds | EXAT seconds | PXAT milliseconds]`: returns the context for the
 /// client's next write.
 async fn put(store: &Store<'_>, key: &Bytes, value: &Bytes, options: &[Bytes]) -> Result<Reply, CommandError> {
-    let (mut context, mut expires_at_ms) = (None, None);
+    let mut context = None;
+    let mut expires_at_ms = None;
     for option in options.chunks(2) {
         let name = option[0].to_ascii_lowercase();
         match (parse_time_option(&name), option.get(1)) {
@@ -92,8 +95,8 @@ async fn put(store: &Store<'_>, key: &Bytes, value: &Bytes, options: &[Bytes]) -
             _ => return Err(CommandError::Syntax),
         }
     }
-    let (payload, causality) =
-        (Payload::Bytes(pack_string(value.clone())), Causality::Context(context.unwrap_or_default()));
+    let payload = Payload::Bytes(pack_string(value.clone()));
+    let causality = Causality::Context(context.unwrap_or_default());
     let written = write(store, key, Write { payload, expires_at_ms, causality }).await?;
     Ok(Reply::Text(context_text(&written.context)))
 }

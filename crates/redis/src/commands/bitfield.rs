@@ -81,7 +81,8 @@ struct Operation {
 
 /// Parses the arguments after the key. `bytes_max` is the maximum length of a string.
 fn parse(mut words: &[Bytes], bytes_max: usize) -> Result<Vec<Operation>, CommandError> {
-    let (mut operations, mut overflow) = (Vec::new(), Overflow::Wrap);
+    let mut operations = Vec::new();
+    let mut overflow = Overflow::Wrap;
     while let [name, rest @ ..] = words {
         let name = name.to_ascii_lowercase();
         let (action, integer_type, offset, rest) = match (name.as_slice(), rest) {
@@ -211,7 +212,8 @@ fn read(bytes: &[u8], offset: usize, bits: usize) -> u64 {
 /// Writes the lowest `bits` bits of `number` starting at `offset`, most significant first. Bits past the end are discarded.
 fn write(bytes: &mut [u8], offset: usize, bits: usize, number: u64) {
     for index in 0..bits {
-        let (position, bit) = (offset + index, number >> (bits - 1 - index) & 1);
+        let position = offset + index;
+        let bit = number >> (bits - 1 - index) & 1;
         let mask = 0x80 >> (position % 8);
         let Some(byte) = bytes.get_mut(position / 8) else { return };
         *byte = if bit == 1 { *byte | mask } else { *byte & !mask };

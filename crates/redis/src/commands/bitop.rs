@@ -12,7 +12,8 @@ use std::ops::Range;
 
 /// `BITOP AND | OR | XOR | NOT | DIFF | DIFF1 | ANDOR | ONE destination key [key …]`
 pub(crate) async fn bitop(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
-    let (mut accumulator, keys) = (Accumulator::new(arguments)?, &arguments[3..]);
+    let mut accumulator = Accumulator::new(arguments)?;
+    let keys = &arguments[3..];
     request_pages(store, keys).await?;
     for key in keys {
         accumulator.add(Bitmap::read(store, key, 0..usize::MAX).await?);
@@ -25,7 +26,8 @@ pub(crate) async fn bitop(store: &Store<'_>, arguments: &[Bytes]) -> Result<Repl
 /// Requests the missing pages of all operands together. Otherwise the transaction would run again for each operand. Other errors
 /// are reported when the operand is read.
 async fn request_pages(store: &Store<'_>, keys: &[Bytes]) -> Result<(), CommandError> {
-    let (mut strings, mut lacks_pages) = (Vec::new(), false);
+    let mut strings = Vec::new();
+    let mut lacks_pages = false;
     for key in BTreeSet::from_iter(keys) {
         strings.extend(StoredString::open(store, key).await.ok());
     }
@@ -132,7 +134,8 @@ impl Bitmap {
     pub(crate) async fn read(store: &Store<'_>, key: &Bytes, range: Range<usize>) -> Result<Self, CommandError> {
         let mut string = StoredString::open(store, key).await?;
         let range = range.start..range.end.min(string.len());
-        let (start, mut bitmap) = (range.start, Self { length: range.len(), ..Self::default() });
+        let start = range.start;
+        let mut bitmap = Self { length: range.len(), ..Self::default() };
         let add = |offset: usize, part: Bytes| {
             bitmap.insert(offset - start, &part);
             true

@@ -98,7 +98,8 @@ async fn find_bit(
     if !wanted {
         bits.start = (value.skip_full_regions(bits.start / 8) * 8).clamp(bits.start, bits.end);
     }
-    let (mut found, mut searched_to) = (None, bits.start);
+    let mut found = None;
+    let mut searched_to = bits.start;
     let search = |start: usize, part: Bytes| {
         // The bits between two parts are zero.
         if !wanted && start * 8 > searched_to {
@@ -139,7 +140,8 @@ pub(super) fn resolve_range(start: i64, end: i64, length: usize) -> (usize, usiz
         return (0, 0);
     }
     let resolve = |position: i64| if position < 0 { position.saturating_add(total).max(0) } else { position };
-    let (start, end) = (resolve(start), resolve(end).min(total - 1));
+    let start = resolve(start);
+    let end = resolve(end).min(total - 1);
     match (usize::try_from(start), usize::try_from(end)) {
         (Ok(start), Ok(end)) if start <= end => (start, end + 1),
         _ => (0, 0),

@@ -76,7 +76,8 @@ fn boolean(store: &Store<'_>, value: bool) -> Reply {
 
 /// `BF.RESERVE key error_rate capacity [EXPANSION expansion] [NONSCALING]`
 pub(crate) async fn reserve(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
-    let (error_rate, capacity) = (parse_error_rate(&arguments[2])?, parse_capacity(&arguments[3])?);
+    let error_rate = parse_error_rate(&arguments[2])?;
+    let capacity = parse_capacity(&arguments[3])?;
     let options = Options { capacity, error_rate, ..Options::DEFAULT }.parse(&arguments[4..], Id::BfReserve)?;
     if !options.is_scaling && options.expansion > Some(0) {
         return Err(CommandError::Fixed("ERR Nonscaling filters cannot expand"));
@@ -205,7 +206,9 @@ pub(crate) async fn scandump(store: &Store<'_>, arguments: &[Bytes]) -> Result<R
 
 /// `BF.LOADCHUNK key iterator data`
 pub(crate) async fn loadchunk(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
-    let (key, iterator, data) = (&arguments[1], parse_iterator(&arguments[2])?, &arguments[3]);
+    let key = &arguments[1];
+    let iterator = parse_iterator(&arguments[2])?;
+    let data = &arguments[3];
     if iterator == 1 {
         return create(store, key, Header::decode(data).ok_or(CommandError::Fixed("ERR received bad data"))?)
             .await;

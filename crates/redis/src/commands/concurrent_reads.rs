@@ -50,7 +50,8 @@ pub(crate) async fn read_each<'a>(
     keys: impl Iterator<Item = &'a Bytes>,
     mut on_read: impl FnMut(usize, ReadResult) -> Result<(), CommandError>,
 ) -> Result<(), CommandError> {
-    let (mut keys, mut concurrency) = (keys.enumerate(), ConcurrencyLimit::new(store));
+    let mut keys = keys.enumerate();
+    let mut concurrency = ConcurrencyLimit::new(store);
     let mut reads = FuturesUnordered::new();
     loop {
         while reads.len() < concurrency.keys

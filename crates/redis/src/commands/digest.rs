@@ -74,7 +74,8 @@ pub(crate) async fn replace_if(
         if current.is_chunked() && !store.is_program() {
             return Err(CommandError::NeedsProgram);
         }
-        let (existed, all) = (current.exists, 0..current.len());
+        let existed = current.exists;
+        let all = 0..current.len();
         let has_digest = existed && digest_of(&mut current).await?.as_bytes() == expected;
         if has_digest != equal {
             let before = if existed && returns_previous { Some(current.read(all).await?) } else { None };
@@ -111,7 +112,9 @@ pub(crate) async fn delex(store: &Store<'_>, arguments: &[Bytes]) -> Result<Repl
             .ok_or(CommandError::Fixed("ERR Invalid condition"))??,
         _ => return Err(CommandError::Arity(String::from("delex"))),
     };
-    let (new_value, no_expiry, returns_previous) = (None, Expiry::At(None), false);
+    let new_value = None;
+    let no_expiry = Expiry::At(None);
+    let returns_previous = false;
     let outcome = replace_if(store, key, new_value, no_expiry, condition, returns_previous).await?;
     // IFNE and IFDNE hold for a missing key, but nothing is deleted then, so the reply also depends on `existed`.
     Ok(Reply::Integer(i64::from(matches!(outcome, Outcome::Replaced { done: true, existed: true, .. }))))

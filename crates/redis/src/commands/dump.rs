@@ -23,7 +23,8 @@ pub(crate) async fn dump(store: &Store<'_>, key: &Bytes) -> Result<Reply, Comman
 
 /// `RESTORE key ttl serialized-value [REPLACE] [ABSTTL] [IDLETIME seconds] [FREQ frequency]`
 pub(crate) async fn restore(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
-    let (key, options) = (&arguments[1], Options::parse(&arguments[4..])?);
+    let key = &arguments[1];
+    let options = Options::parse(&arguments[4..])?;
     // `visible` returns the value that clients see, or `None` if the key does not exist or has expired.
     if !options.replace && store.read(key).await?.visible().is_some() {
         return Err(BUSY);

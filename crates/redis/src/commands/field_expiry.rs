@@ -92,8 +92,8 @@ pub(super) async fn httl(
     let mut hash = Hash::from_read(store, &arguments[1], &key_read).await?;
     let fields = hash_prefixed_keys(parse_fields(&arguments[2..], INVALID_FIELD_COUNT)?);
     hash.prefetch(&fields).await?;
-    let (origin_ms, unit_ms) =
-        (if origin == Origin::Now { key_read.now_ms() } else { 0 }, unit.milliseconds().unsigned_abs());
+    let origin_ms = if origin == Origin::Now { key_read.now_ms() } else { 0 };
+    let unit_ms = unit.milliseconds().unsigned_abs();
     let mut times = Vec::with_capacity(fields.len());
     for field in &fields {
         times.push(match hash.expiry(field).await? {
@@ -150,7 +150,8 @@ pub(super) async fn hgetex(
     }
     let fields = hash_prefixed_keys(parse_fields(rest, INVALID_FIELD_COUNT)?);
     let mut hash = Hash::open_for_update(store, &arguments[1], &fields).await?;
-    let (mut values, mut is_changed) = (Vec::with_capacity(fields.len()), false);
+    let mut values = Vec::with_capacity(fields.len());
+    let mut is_changed = false;
     for field in &fields {
         let value = hash.value(field).await?;
         if let Some(at_ms) = expiry.filter(|_| value.is_some()) {

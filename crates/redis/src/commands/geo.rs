@@ -161,7 +161,8 @@ impl<'a> Search<'a> {
     ) -> Result<(), CommandError> {
         let is_geosearch = matches!(id, Id::Geosearch | Id::Geosearchstore);
         let may_store = matches!(id, Id::Georadius | Id::Georadiusbymember);
-        let (mut has_radius, mut has_box) = (false, false);
+        let mut has_radius = false;
+        let mut has_box = false;
         while let [option, rest @ ..] = options {
             options = rest;
             match (option.to_ascii_lowercase().as_slice(), rest) {
@@ -234,7 +235,8 @@ impl<'a> Search<'a> {
     async fn find(&self, set: &mut SortedSet<'_>, bytes_max: usize) -> Result<Vec<Match>, CommandError> {
         let (Some(centre), Some(area)) = (self.centre, self.area) else { return Ok(Vec::new()) };
         let matches_max = self.count.filter(|_| self.any).unwrap_or(usize::MAX);
-        let (mut results, mut bytes) = (Vec::new(), 0);
+        let mut results = Vec::new();
+        let mut bytes = 0;
         // Returns whether to continue the search. `area.distance` is `None` for a point outside the area.
         let visit = |member: Bytes, score: f64| {
             let point = Point::from_score(score);

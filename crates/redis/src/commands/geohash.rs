@@ -135,7 +135,8 @@ impl Cell {
     fn bounds(self) -> (f64, f64, f64, f64) {
         let cells = f64::from(1_u32 << self.steps);
         let side = |index: f64, max: f64| -max + index / cells * (max + max);
-        let (column, row) = (f64::from(self.column), f64::from(self.row));
+        let column = f64::from(self.column);
+        let row = f64::from(self.row);
         (
             side(column, LONGITUDE_MAX),
             side(column + 1.0, LONGITUDE_MAX),
@@ -267,7 +268,8 @@ fn steps_for_radius(radius: f64) -> u32 {
 /// Whether a cell and its eight neighbours cover this bounding box, ignoring any part of the box beyond ±`LATITUDE_MAX`.
 fn neighbours_cover(cell: Cell, (west, east, south, north): (f64, f64, f64, f64)) -> bool {
     let (cell_west, cell_east, cell_south, cell_north) = cell.bounds();
-    let (width, height) = (cell_east - cell_west, cell_north - cell_south);
+    let width = cell_east - cell_west;
+    let height = cell_north - cell_south;
     cell_west - width <= west
         && cell_east + width >= east
         && cell_south - height <= south.max(-LATITUDE_MAX)

@@ -111,8 +111,11 @@ async fn all_fields(
     parts: FieldParts,
     build: fn(Vec<Entry>) -> Reply,
 ) -> Result<Reply, CommandError> {
-    let (mut hash, mut reply) = (Hash::open(store, key).await?, LongReply::new(store));
-    let (mut entries, mut from, mut bytes) = (Vec::new(), 0, 0);
+    let mut hash = Hash::open(store, key).await?;
+    let mut reply = LongReply::new(store);
+    let mut entries = Vec::new();
+    let mut from = 0;
+    let mut bytes = 0;
     let has_values = parts == FieldParts::NameAndValue;
     if has_values && hash.len() <= PART_ELEMENTS {
         entries = hash.entries().await?;

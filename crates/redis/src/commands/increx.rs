@@ -16,7 +16,9 @@ const CROSSED_BOUNDS: CommandError = CommandError::Fixed("ERR LBOUND can't be gr
 /// `INCREX key [BYFLOAT number | BYINT number] [SATURATE] [LBOUND number] [UBOUND number] [EX seconds | PX milliseconds |
 /// EXAT seconds | PXAT milliseconds | PERSIST] [ENX]`. Replies with the value and the increment that was applied.
 pub(crate) async fn increx(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
-    let (key, options, now_ms) = (&arguments[1], Options::parse(&arguments[2..])?, store.now_ms());
+    let key = &arguments[1];
+    let options = Options::parse(&arguments[2..])?;
+    let now_ms = store.now_ms();
     let to_expiry =
         |(time, unit)| expires_at("increx", integer(time).ok_or(CommandError::NotInteger)?, unit, now_ms);
     let requested_ms = options.time.map(to_expiry).transpose()?;
@@ -63,7 +65,8 @@ type Sum = (Option<Bytes>, Reply);
 
 impl<'a> Options<'a> {
     fn parse(words: &'a [Bytes]) -> Result<Self, CommandError> {
-        let (mut options, mut words) = (Self::default(), words.iter());
+        let mut options = Self::default();
+        let mut words = words.iter();
         while let Some(word) = words.next() {
             let mut value = || words.next().map(|value| &value[..]).ok_or(CommandError::Syntax);
             options.is_float |= word.eq_ignore_ascii_case(b"byfloat");
@@ -95,7 +98,8 @@ impl<'a> Options<'a> {
             text.map_or(Some(default), integer).ok_or_else(invalid)
         };
         let increment = parse("Increment", self.increment, 1)?;
-        let (lower, upper) = (parse("LBOUND", self.lower, i64::MIN)?, parse("UBOUND", self.upper, i64::MAX)?);
+        let lower = parse("LBOUND", self.lower, i64::MIN)?;
+        let upper = parse("UBOUND", self.upper, i64::MAX)?;
         if lower > upper {
             return Err(CROSSED_BOUNDS);
         }
@@ -117,8 +121,9 @@ impl<'a> Options<'a> {
                 .ok_or_else(|| CommandError::Other(format!("ERR {name} is not a valid float")))
         };
         let add = |left: &[u8], right: &[u8]| add_floats(left, right, NOT_FLOAT);
-        let (increment, lower, upper) =
-            (self.increment.unwrap_or(b"1"), self.lower.unwrap_or(b"-inf"), self.upper.unwrap_or(b"inf"));
+        let increment = self.increment.unwrap_or(b"1");
+        let lower = self.lower.unwrap_or(b"-inf");
+        let upper = self.upper.unwrap_or(b"inf");
         if parse("Increment", increment)?.is_infinite() {
             return Err(CommandError::Fixed("ERR BYFLOAT increment cannot be Infinity"));
         }

@@ -28,7 +28,8 @@ pub(crate) async fn delete(store: &Store<'_>, keys: &[Bytes]) -> Result<Reply, C
 pub(crate) async fn delete_each(store: &Store<'_>, keys: &[Bytes]) -> (HashSet<Bytes>, Result<(), CommandError>) {
     let keys: Vec<Bytes> = keys.iter().cloned().collect::<HashSet<_>>().into_iter().collect();
     // Writing the value `None` deletes a key.
-    let (deletions, expires_at_ms) = (keys.clone().into_iter().map(|key| (key, None)), None);
+    let deletions = keys.clone().into_iter().map(|key| (key, None));
+    let expires_at_ms = None;
     let results = store.overwrite_all(deletions, expires_at_ms).await;
     let existed = results.iter().map(|result| result.as_ref().is_ok_and(|written| written.existed));
     let deleted = keys.into_iter().zip(existed).filter_map(|(key, existed)| existed.then_some(key)).collect();

@@ -41,7 +41,8 @@ fn resolve_index(index: i64, length: u64) -> Option<u64> {
 pub(crate) fn resolve_range(start: i64, end: i64, length: u64) -> Range<u64> {
     let length = i64::try_from(length).unwrap_or(i64::MAX);
     let from_end = |index: i64| if index < 0 { index.saturating_add(length) } else { index };
-    let (start, end) = (from_end(start).max(0), from_end(end).min(length - 1) + 1);
+    let start = from_end(start).max(0);
+    let end = from_end(end).min(length - 1) + 1;
     if start < end { start.unsigned_abs()..end.unsigned_abs() } else { 0..0 }
 }
 
@@ -100,7 +101,8 @@ pub(crate) async fn lrange(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
     let start = integer(&arguments[2]).ok_or(CommandError::NotInteger)?;
     let stop = integer(&arguments[3]).ok_or(CommandError::NotInteger)?;
     let mut list = open(store, &arguments[1]).await?;
-    let (mut indexes, mut reply) = (resolve_range(start, stop, list.len()), LongReply::new(store));
+    let mut indexes = resolve_range(start, stop, list.len());
+    let mut reply = LongReply::new(store);
     while let Some(part) = reply.next_part(&mut indexes, Direction::Forward) {
         reply.push_read(list.entries(LIST_TREE, part).await.map(values_reply))?;
     }
@@ -165,7 +167,8 @@ pub(crate) async fn ltrim(store: &Store<'_>, arguments: &[Bytes]) -> Result<Repl
     let start = integer(&arguments[2]).ok_or(CommandError::NotInteger)?;
     let stop = integer(&arguments[3]).ok_or(CommandError::NotInteger)?;
     let mut list = open(store, &arguments[1]).await?;
-    let (length, kept) = (list.len(), resolve_range(start, stop, list.len()));
+    let length = list.len();
+    let kept = resolve_range(start, stop, list.len());
     if kept.is_empty() && list.exists {
         store.delete(arguments[1].clone()).await?;
     } else if kept != (0..length) {
@@ -203,7 +206,9 @@ pub(crate) async fn linsert(store: &Store<'_>, arguments: &[Bytes]) -> Result<Re
 
 /// `LPOS key element [RANK rank] [COUNT count] [MAXLEN length]`
 pub(crate) async fn lpos(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
-    let (mut rank, mut count, mut length_max) = (1, None, 0);
+    let mut rank = 1;
+    let mut count = None;
+    let mut length_max = 0;
     for option in arguments[3..].chunks(2) {
         let [name, value] = option else { return Err(CommandError::Syntax) };
         let value = integer(value).ok_or(CommandError::NotInteger)?;
@@ -231,7 +236,9 @@ pub(crate) async fn lpos(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply
     let length = list.len();
     let scan_length = if length_max == 0 { length } else { length_max.min(length) };
     let range = if rank < 0 { length - scan_length..length } else { 0..scan_length };
-    let (mut to_skip, mut found, matches_max) = (rank.unsigned_abs() - 1, Vec::new(), count.unwrap_or(1));
+    let mut to_skip = rank.unsigned_abs() - 1;
+    let mut found = Vec::new();
+    let matches_max = count.unwrap_or(1);
     let visit = |position, entry: Entry| {
         if entry.value == arguments[2] {
             match to_skip {

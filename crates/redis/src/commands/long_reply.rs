@@ -30,7 +30,8 @@ pub(super) struct LongReply<'a> {
 
 impl<'a> LongReply<'a> {
     pub(super) fn new(store: &Store<'a>) -> Self {
-        let (protocol, bytes_max) = (store.scope.protocol, store.limits().connection_reply_bytes_max);
+        let protocol = store.scope.protocol;
+        let bytes_max = store.limits().connection_reply_bytes_max;
         let may_divide = store.scope.recipient == Recipient::Client;
         Self {
             store: store.inner,

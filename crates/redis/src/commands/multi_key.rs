@@ -90,7 +90,8 @@ pub(crate) fn copy_options(
     scope: Scope,
     mut options: &[Bytes],
 ) -> Result<(crate::database::Database, bool), CommandError> {
-    let (mut database, mut replace) = (scope.database, false);
+    let mut database = scope.database;
+    let mut replace = false;
     while let [option, rest @ ..] = options {
         options = match (option.to_ascii_lowercase().as_slice(), rest) {
             (b"replace", rest) => {

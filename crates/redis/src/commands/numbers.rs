@@ -32,7 +32,8 @@ pub(crate) async fn decrby(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
 /// `INCRBYFLOAT key number`
 pub(crate) async fn incrbyfloat(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     let key = &arguments[1];
-    let (found, bytes_max) = (store.read(key).await?, store.limits().value_bytes_max);
+    let found = store.read(key).await?;
+    let bytes_max = store.limits().value_bytes_max;
     let before = string::load_at_most(store, key, &found, bytes_max, CommandError::Fixed(NOT_FLOAT)).await?;
     let sum = add_floats(before.as_ref().map_or(b"0", |before| &before[..]), &arguments[2], NOT_FLOAT)?;
     overwrite_keeping_ttl(store, key, sum.clone()).await?;
@@ -45,7 +46,8 @@ pub(crate) async fn overwrite_keeping_ttl(
     key: &Bytes,
     value: Bytes,
 ) -> Result<(), CommandError> {
-    let (precondition, returns_old_value) = (Condition::Always, false);
+    let precondition = Condition::Always;
+    let returns_old_value = false;
     let change =
         Change::Replace { bytes: Some(value), expiry: Expiry::Keep, only: precondition, read: returns_old_value };
     store.change(key, change).await.map(drop)

@@ -90,7 +90,9 @@ async fn collection_encoding(mut collection: Collection<'_>, kind: Kind) -> Resu
     if kind != Kind::List && length > INTSET_MEMBERS_MAX {
         return Ok(large_encoding);
     }
-    let (mut list_bytes, mut longest_bytes, mut all_integers) = (0, 0, kind == Kind::Set);
+    let mut list_bytes = 0;
+    let mut longest_bytes = 0;
+    let mut all_integers = kind == Kind::Set;
     // `entry.key` contains a member or a field name, and `entry.value` is a list element or a field's value.
     // `visit` returns whether to continue with the next element.
     let visit = |_, entry: Entry| {

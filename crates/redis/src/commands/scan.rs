@@ -65,9 +65,12 @@ pub(crate) async fn scan_page(
     cursor: u64,
     options: &ScanOptions<'_>,
 ) -> Result<(Vec<Bytes>, u64), CommandError> {
-    let (view, database) = (store.cluster()?.ring().ok_or(RequestError::NoRing)?, Some(store.scope.database));
-    let (mut found, mut examined) = (Vec::new(), 0);
-    let (mut next, mut count) = (Some(cursor), options.count);
+    let view = store.cluster()?.ring().ok_or(RequestError::NoRing)?;
+    let database = Some(store.scope.database);
+    let mut found = Vec::new();
+    let mut examined = 0;
+    let mut next = Some(cursor);
+    let mut count = options.count;
     while let Some(from) = next {
         let page =
             walk(store.cluster()?, database, store.scope.consistency, &view, from, count, PARTITIONS_MAX).await?;
@@ -99,9 +102,12 @@ pub(crate) async fn matching_keys(
     pattern: &Bytes,
     cursor: u64,
 ) -> Result<Vec<Bytes>, CommandError> {
-    let (view, database) = (store.cluster()?.ring().ok_or(RequestError::NoRing)?, Some(store.scope.database));
+    let view = store.cluster()?.ring().ok_or(RequestError::NoRing)?;
+    let database = Some(store.scope.database);
     let bytes_max = store.limits().connection_reply_bytes_max;
-    let (mut found, mut bytes, mut block) = (Vec::new(), 0, Some(cursor));
+    let mut found = Vec::new();
+    let mut bytes = 0;
+    let mut block = Some(cursor);
     while let Some(from) = block {
         let page =
             walk(store.cluster()?, database, store.scope.consistency, &view, from, COUNT_MAX, PARTITIONS_MAX)
@@ -120,8 +126,10 @@ pub(crate) async fn matching_keys(
 
 /// Counts the keys of the selected database with a full scan.
 pub(crate) async fn count(store: &Store<'_>) -> Result<usize, CommandError> {
-    let (view, database) = (store.cluster()?.ring().ok_or(RequestError::NoRing)?, Some(store.scope.database));
-    let (mut found, mut block) = (0, Some(0));
+    let view = store.cluster()?.ring().ok_or(RequestError::NoRing)?;
+    let database = Some(store.scope.database);
+    let mut found = 0;
+    let mut block = Some(0);
     while let Some(from) = block {
         let page =
             walk(store.cluster()?, database, store.scope.consistency, &view, from, COUNT_MAX, PARTITIONS_MAX)
@@ -134,8 +142,10 @@ pub(crate) async fn count(store: &Store<'_>) -> Result<usize, CommandError> {
 
 /// `RANDOMKEY`: returns the first key after a random position on the ring, so keys that follow a large gap are more likely.
 pub(crate) async fn random_key(store: &Store<'_>) -> Result<Reply, CommandError> {
-    let (view, database) = (store.cluster()?.ring().ok_or(RequestError::NoRing)?, Some(store.scope.database));
-    let (start, mut count) = (rand::random_range(0..BLOCK_COUNT), 1);
+    let view = store.cluster()?.ring().ok_or(RequestError::NoRing)?;
+    let database = Some(store.scope.database);
+    let start = rand::random_range(0..BLOCK_COUNT);
+    let mut count = 1;
     // Scan from that position to the end of the ring, then wrap around.
     for first in [start, 0] {
         let mut block = Some(first);
@@ -143,7 +153,8 @@ pub(crate) async fn random_key(store: &Store<'_>) -> Result<Reply, CommandError>
             let page =
                 walk(store.cluster()?, database, store.scope.consistency, &view, from, count, PARTITIONS_MAX)
                     .await?;
-            let (any_pattern, any_kind) = (None, None);
+            let any_pattern = None;
+            let any_kind = None;
             if let Some(key) = page.matching_readable_keys(store.user, any_pattern, any_kind).into_iter().next() {
                 return Ok(Reply::Bulk(key));
             }
@@ -180,7 +191,8 @@ pub(crate) async fn flush(
 async fn delete_all(store: &Store<'_>, database: Option<Database>) -> Result<(), CommandError> {
     let view = store.cluster()?.ring().ok_or(RequestError::NoRing)?;
     // A sloppy scan could miss keys.
-    let (mut block, strict) = (Some(0), Consistency { strict: true, ..store.scope.consistency });
+    let mut block = Some(0);
+    let strict = Consistency { strict: true, ..store.scope.consistency };
     while let Some(from) = block {
         let page = walk(store.cluster()?, database, strict, &view, from, COUNT_MAX, PARTITIONS_MAX).await?;
         let keys = page.items.into_iter().filter(|item| item.exists).map(|item| item.key);
@@ -279,7 +291,10 @@ pub(crate) async fn walk(
     count: usize,
     partitions_max: u32,
 ) -> Result<Page, RequestError> {
-    let (mut items, mut visited, mut concurrency, mut occupied) = (Vec::new(), 0, 1, None);
+    let mut items = Vec::new();
+    let mut visited = 0;
+    let mut concurrency = 1;
+    let mut occupied = None;
     // Finding the occupied slots takes a request to every node, so first try to fill the page from one partition, unless that is unlikely.
     let partitions_before_skipping =
         u32::from(partitions_max == 1 || !database.is_some_and(|database| store.is_sparse(database)));
@@ -291,7 +306,9 @@ pub(crate) async fn walk(
         if partitions.is_empty() {
             return Ok(Page { items, next: None });
         }
-        let (remaining, from, mut bytes) = (count - items.len(), block, 0);
+        let remaining = count - items.len();
+        let from = block;
+        let mut bytes = 0;
         let partition_pages = stream::iter(partitions.clone());
         let mut partition_pages = partition_pages
             .map(|partition| {
@@ -361,7 +378,8 @@ async fn scan_partition(
 ) -> Result<PartitionPage, RequestError> {
     let block_of = |key: &[u8]| view.token(key).0 >> BLOCK_BITS;
     let mut after = (from > first_block(view, partition)).then(|| key_before_block(from));
-    let (mut items, mut bytes) = (Vec::new(), 0);
+    let mut items = Vec::new();
+    let mut bytes = 0;
     loop {
         // Request one extra key, because the keys of the last block are dropped below: that block may be incomplete.
         let page = store.scan_filtered(partition, after, count + 1, &filter, options).await?;

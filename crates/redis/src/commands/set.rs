@@ -23,7 +23,8 @@ use std::collections::HashMap;
 /// PX milliseconds | EXAT seconds | PXAT milliseconds | KEEPTTL]`
 pub(crate) async fn set(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     let SetOptions { expiry, condition, get } = SetOptions::parse("set", &arguments[3..], store.now_ms())?;
-    let (key, value) = (&arguments[1], arguments[2].clone());
+    let key = &arguments[1];
+    let value = arguments[2].clone();
     if let (Expiry::At(expires_at_ms), None, false) = (expiry, &condition, get) {
         store.overwrite(key.clone(), value, expires_at_ms).await?;
         return Ok(Reply::OK);

@@ -37,7 +37,8 @@ pub(crate) async fn srem(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply
 
 /// `SMEMBERS key`
 pub(crate) async fn smembers(store: &Store<'_>, key: &Bytes) -> Result<Reply, CommandError> {
-    let (found, mut reply) = (store.read(key).await?, LongReply::new(store));
+    let found = store.read(key).await?;
+    let mut reply = LongReply::new(store);
     let mut set = Collection::from_read(store, key, Kind::Set, &found)?;
     if set.len() <= PART_ELEMENTS {
         return Ok(Reply::Set(members_of(&mut set).await?.into_iter().map(Reply::Bulk).collect()));

@@ -35,7 +35,8 @@ pub(crate) async fn execute(store: &Store<'_>, arguments: &[Bytes]) -> Result<Re
 }
 
 async fn count_keys(store: &Store<'_>, slot: u16) -> Result<usize, CommandError> {
-    let (mut block, mut found) = (Some(first_block_of_slot(slot)), 0);
+    let mut block = Some(first_block_of_slot(slot));
+    let mut found = 0;
     while let Some(from) = block {
         let page = scan_slot(store, slot, from, COUNT_MAX).await?;
         // The count includes keys that the user may not read.
@@ -47,13 +48,16 @@ async fn count_keys(store: &Store<'_>, slot: u16) -> Result<usize, CommandError>
 
 async fn list_keys(store: &Store<'_>, slot: u16, limit: usize) -> Result<Reply, CommandError> {
     let bytes_max = store.limits().connection_reply_bytes_max;
-    let (mut block, mut found, mut bytes) = (Some(first_block_of_slot(slot)), Vec::new(), 0);
+    let mut block = Some(first_block_of_slot(slot));
+    let mut found = Vec::new();
+    let mut bytes = 0;
     let mut page_size = limit.min(COUNT_MAX);
     while let Some(from) = block.filter(|_| found.len() < limit) {
         let page = scan_slot(store, slot, from, page_size).await?;
         // Enlarge the next page, because most scanned keys may be deleted, or not readable by this user.
         page_size = (page_size * 4).min(COUNT_MAX);
-        let (any_pattern, any_type) = (None, None);
+        let any_pattern = None;
+        let any_type = None;
         let mut keys = page.matching_readable_keys(store.user, any_pattern, any_type);
         keys.truncate(limit - found.len());
         bytes += keys.iter().map(Bytes::len).sum::<usize>();
@@ -72,7 +76,8 @@ async fn scan_slot(store: &Store<'_>, slot: u16, from: u64, count: usize) -> Res
     // The ring is divided into partitions, each made of whole slots. Scan the partition that contains this slot, and drop the keys of
     // its other slots.
     let partitions_max = 1;
-    let (database, options) = (Some(store.scope.database), store.scope.consistency);
+    let database = Some(store.scope.database);
+    let options = store.scope.consistency;
     let mut page = walk(store.cluster()?, database, options, &view, from, count, partitions_max).await?;
     page.items.retain(|item| view.token(&item.key).slot() == slot);
     page.next = page.next.filter(|&next| next < first_block_of_slot(slot + 1));

@@ -29,7 +29,8 @@ pub(crate) async fn sort(store: &Store<'_>, arguments: &[Bytes], access: Access)
     let elements = &elements[range];
     let bytes_max = store.limits().connection_reply_bytes_max;
     // The result has a row for each element, and a column for each GET pattern.
-    let (mut columns, mut bytes) = (Vec::new(), 0);
+    let mut columns = Vec::new();
+    let mut bytes = 0;
     for pattern in &options.get {
         let column = look_up(store, pattern, elements).await?;
         bytes += column.iter().flatten().map(Bytes::len).sum::<usize>();
@@ -113,14 +114,16 @@ async fn look_up(
         return Ok(elements.iter().cloned().map(Some).collect());
     }
     let Some(star) = pattern.iter().position(|&byte| byte == b'*') else { return Ok(vec![None; elements.len()]) };
-    let (prefix, suffix) = (&pattern[..star], &pattern[star + 1..]);
+    let prefix = &pattern[..star];
+    let suffix = &pattern[star + 1..];
     let arrow = suffix.windows(2).position(|bytes| bytes == b"->").filter(|position| position + 2 < suffix.len());
     let (suffix, field) =
         arrow.map_or((suffix, None), |position| (&suffix[..position], Some(&suffix[position + 2..])));
     let key = |element: &Bytes| Bytes::from([prefix, element, suffix].concat());
     let bytes_max = store.limits().connection_reply_bytes_max;
-    let (mut values, mut bytes, mut concurrency) =
-        (Vec::with_capacity(elements.len()), 0, ConcurrencyLimit::new(store));
+    let mut values = Vec::with_capacity(elements.len());
+    let mut bytes = 0;
+    let mut concurrency = ConcurrencyLimit::new(store);
     while values.len() < elements.len() {
         // Read `concurrency.keys` keys at a time. `observe` adapts that number to the size of the values.
         let keys: Vec<Bytes> = elements[values.len()..].iter().take(concurrency.keys).map(key).collect();

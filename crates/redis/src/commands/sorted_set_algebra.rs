@@ -95,7 +95,9 @@ pub(crate) async fn execute(
         CommandError::Other(format!("ERR at least 1 input key is needed for '{command}' command"))
     })?;
     let keys = arguments.get(1..count.saturating_add(1)).ok_or(CommandError::Syntax)?;
-    let (mut weights, mut aggregate, mut with_scores) = (vec![1.0; count], Aggregate::Sum, false);
+    let mut weights = vec![1.0; count];
+    let mut aggregate = Aggregate::Sum;
+    let mut with_scores = false;
     let accepts_weights = operation != SetOperation::Difference;
     let mut options = &arguments[count + 1..];
     while let [option, rest @ ..] = options {

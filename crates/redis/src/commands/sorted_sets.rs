@@ -76,8 +76,12 @@ fn scored_members_reply(members: Members) -> Reply {
 
 /// `ZADD key [NX | XX] [GT | LT] [CH] [INCR] score member [score member …]`
 pub(crate) async fn zadd(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
-    let (mut only_new, mut only_existing, mut only_greater, mut only_less, mut counts_changed, mut increments) =
-        (false, false, false, false, false, false);
+    let mut only_new = false;
+    let mut only_existing = false;
+    let mut only_greater = false;
+    let mut only_less = false;
+    let mut counts_changed = false;
+    let mut increments = false;
     let mut rest = &arguments[2..];
     while let [option, tail @ ..] = rest {
         match option.to_ascii_lowercase().as_slice() {
@@ -107,7 +111,9 @@ pub(crate) async fn zadd(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply
     let pairs: Members = pairs.collect::<Result<_, CommandError>>()?;
     let mut set = SortedSet::open(store, &arguments[1]).await?;
     set.prefetch(&pairs).await?;
-    let (mut added, mut updated, mut incr_reply) = (0, 0, Reply::Null);
+    let mut added = 0;
+    let mut updated = 0;
+    let mut incr_reply = Reply::Null;
     for (member, score) in pairs {
         let old_score = set.score(&member).await?;
         let score = if increments { old_score.unwrap_or(0.0) + score } else { score };
@@ -298,7 +304,8 @@ impl RangeQuery {
         let ranks = set.rank_range(&bounds).await?;
         let Some((offset, count)) = self.limit else { return Ok(ranks) };
         let Ok(offset) = u64::try_from(offset) else { return Ok(0..0) };
-        let (offset, total) = (offset.min(ranks.end - ranks.start), ranks.end - ranks.start);
+        let offset = offset.min(ranks.end - ranks.start);
+        let total = ranks.end - ranks.start;
         let count = u64::try_from(count).unwrap_or(u64::MAX).min(total - offset);
         Ok(match self.direction {
             Direction::Forward => ranks.start + offset..ranks.start + offset + count,
@@ -324,8 +331,8 @@ pub(crate) async fn zrange(
 ) -> Result<Reply, CommandError> {
     let query = RangeQuery::parse(by, direction, &arguments[4..])?;
     let mut set = SortedSet::open(store, &arguments[1]).await?;
-    let (mut ranks, mut reply) =
-        (query.rank_range(&mut set, &arguments[2], &arguments[3]).await?, LongReply::new(store));
+    let mut ranks = query.rank_range(&mut set, &arguments[2], &arguments[3]).await?;
+    let mut reply = LongReply::new(store);
     while let Some(part) = reply.next_part(&mut ranks, query.direction) {
         reply.push_read(
             query.select(&mut set, part).await.map(|members| members_reply(members, query.with_scores)),

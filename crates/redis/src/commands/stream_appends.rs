@@ -78,7 +78,8 @@ impl Trim {
         };
         // With MAXLEN, newer entries are removed in place of those that the policy retains.
         let candidates = if matches!(self.threshold, Threshold::MaxLen(_)) { stream.len() } else { excess };
-        let (mut count, policy) = (excess.min(self.limit), policy.unwrap_or(DeletePolicy::KeepRef));
+        let mut count = excess.min(self.limit);
+        let policy = policy.unwrap_or(DeletePolicy::KeepRef);
         // With the other policies, Redis also removes parts of nodes.
         if self.is_approximate && policy == DeletePolicy::KeepRef {
             count = round_down_to_nodes(stream, count).await?;
@@ -247,7 +248,8 @@ pub(crate) async fn xcfgset(store: &Store<'_>, arguments: &[Bytes]) -> Result<Re
     if options.is_empty() {
         return Err(CommandError::Fixed("ERR At least one parameter must be specified"));
     }
-    let (mut duration_seconds, mut messages_max) = (None, None);
+    let mut duration_seconds = None;
+    let mut messages_max = None;
     for [name, value] in options {
         let name = String::from_utf8_lossy(name).to_ascii_uppercase();
         let (setting, value_max, unit) = match name.as_str() {

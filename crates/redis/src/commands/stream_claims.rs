@@ -57,12 +57,17 @@ impl<'a> Claim<'a> {
 /// `XCLAIM key group consumer min-idle-time id [id …] [IDLE ms | TIME unix-ms] [RETRYCOUNT count] [FORCE] [JUSTID]
 /// [LASTID id]`
 pub(crate) async fn xclaim(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
-    let (key, name, consumer, now_ms) = (&arguments[1], &arguments[2], &arguments[3], store.now_ms());
+    let key = &arguments[1];
+    let name = &arguments[2];
+    let consumer = &arguments[3];
+    let now_ms = store.now_ms();
     let number = |text: &Bytes, invalid| integer(text).ok_or(CommandError::Fixed(invalid));
     let min_idle_ms = number(&arguments[4], "ERR Invalid min-idle-time argument for XCLAIM")?;
     let ids: Vec<EntryId> =
         arguments[5..].iter().map_while(|id| EntryId::parse(id, DEFAULT_SEQUENCE).ok()).collect();
-    let (mut claim, mut force, mut last) = (Claim::new(consumer, min_idle_ms, now_ms), false, EntryId::MIN);
+    let mut claim = Claim::new(consumer, min_idle_ms, now_ms);
+    let mut force = false;
+    let mut last = EntryId::MIN;
     let mut rest = &arguments[5 + ids.len()..];
     while let [option, tail @ ..] = rest {
         // Skip the option and its value. FORCE and JUSTID have no value, so their arms set `rest` again.
@@ -94,7 +99,8 @@ pub(crate) async fn xclaim(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
     stream.touch_consumer(group, consumer, now_ms).await?;
     let state = &mut stream.head.groups[group];
     state.last = state.last.max(last);
-    let (entries, mut claimed) = (stream.find(&ids).await?, Vec::new());
+    let entries = stream.find(&ids).await?;
+    let mut claimed = Vec::new();
     // The result is unused: this only loads, in advance, the pages that the loop below needs.
     stream.pending(group, &ids).await?;
     for (id, entry) in ids.into_iter().zip(entries) {
@@ -121,7 +127,8 @@ pub(crate) async fn xautoclaim(store: &Store<'_>, arguments: &[Bytes]) -> Result
     let invalid = CommandError::Fixed("ERR Invalid min-idle-time argument for XAUTOCLAIM");
     let mut claim = Claim::new(consumer, integer(&arguments[4]).ok_or(invalid)?, store.now_ms());
     let start = parse_bound(&arguments[5], Endpoint::Start)?;
-    let (mut count, mut rest) = (100, &arguments[6..]);
+    let mut count = 100;
+    let mut rest = &arguments[6..];
     while let [option, tail @ ..] = rest {
         rest = match (option.to_ascii_lowercase().as_slice(), tail) {
             (b"justid", rest) => {
@@ -140,8 +147,13 @@ pub(crate) async fn xautoclaim(store: &Store<'_>, arguments: &[Bytes]) -> Result
     let (mut stream, group) = open_with_group(store, key, name).await?;
     stream.touch_consumer(group, consumer, claim.now_ms).await?;
     // `cursor` is the ID at which the client should continue. `from` is the start of the next batch, if there is one.
-    let (mut claimed, mut deleted, mut cursor, mut from) = (Vec::new(), Vec::new(), None, Some(start));
-    let (mut scan_budget, mut scanned_bytes, mut claimed_bytes) = (count * SCAN_FACTOR, 0, 0);
+    let mut claimed = Vec::new();
+    let mut deleted = Vec::new();
+    let mut cursor = None;
+    let mut from = Some(start);
+    let mut scan_budget = count * SCAN_FACTOR;
+    let mut scanned_bytes = 0;
+    let mut claimed_bytes = 0;
     while let Some(start) = from.take() {
         let mut batch = Vec::new();
         let visit = |id, pending: Pending| {
@@ -190,7 +202,9 @@ pub(crate) async fn xnack(store: &Store<'_>, arguments: &[Bytes]) -> Result<Repl
         b"fatal" => (Some(i64::MAX.unsigned_abs()), 0),
         _ => return Err(CommandError::Fixed("ERR mode must be SILENT, FAIL, or FATAL")),
     };
-    let (mut ids, mut force, mut options) = (Vec::new(), false, &arguments[4..]);
+    let mut ids = Vec::new();
+    let mut force = false;
+    let mut options = &arguments[4..];
     while let [option, rest @ ..] = options {
         match (option.to_ascii_lowercase().as_slice(), rest) {
             (b"force", rest) => (force, options) = (true, rest),

@@ -56,7 +56,8 @@ async fn deliver_new(
     let new = stream.first_entries(start..start.saturating_add(query.count - replies.len() as u64)).await?;
     let Some(last) = new.last() else { return Ok(replies) };
     let remaining = stream.len() - start - new.len() as u64;
-    let (added, state) = (stream.head.added, &mut stream.head.groups[group]);
+    let added = stream.head.added;
+    let state = &mut stream.head.groups[group];
     state.last = last.id;
     // If the counter is unknown, derive it: every entry that was ever added counts as read, except those still to be delivered.
     state.read =
@@ -79,7 +80,8 @@ async fn idle_entries(
     now_ms: u64,
     query: &ReadQuery<'_>,
 ) -> Result<Vec<(Entry, Pending)>, CommandError> {
-    let (mut idle, mut selected) = (Vec::new(), Vec::new());
+    let mut idle = Vec::new();
+    let mut selected = Vec::new();
     let Some(min_idle_ms) = query.min_idle_ms else { return Ok(selected) };
     let visit = |id, pending: Pending| {
         idle.extend(
@@ -121,7 +123,8 @@ async fn redeliver_pending(
     };
     stream.visit_pending_of(group, consumer, from..=EntryId::MAX, visit).await?;
     let ids: Vec<EntryId> = owned.iter().map(|(id, _)| *id).collect();
-    let (entries, mut replies) = (stream.find(&ids).await?, Vec::with_capacity(ids.len()));
+    let entries = stream.find(&ids).await?;
+    let mut replies = Vec::with_capacity(ids.len());
     for ((id, mut pending), entry) in owned.into_iter().zip(entries) {
         let Some(entry) = entry else {
             replies.push(Reply::Array(vec![Reply::Text(id.to_string()), Reply::NullArray]));
@@ -211,13 +214,15 @@ pub(crate) async fn xgroup(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
              option to create an empty stream automatically.",
         ));
     }
-    let (last, now_ms) = (stream.head.last, store.now_ms());
+    let last = stream.head.last;
+    let now_ms = store.now_ms();
     let parse_id = |id: &Bytes| match &id[..] {
         b"$" => Ok(last),
         b"-" | b"+" if subcommand == *b"setid" => parse_bound(id, Endpoint::Start),
         id => EntryId::parse(id, DEFAULT_SEQUENCE),
     };
-    let (existing, missing) = (stream.group(name), || no_such_group(key, name));
+    let existing = stream.group(name);
+    let missing = || no_such_group(key, name);
     let reply = match (subcommand.as_slice(), rest) {
         (b"create", [id, ..]) => {
             let last = parse_id(id)?;
@@ -277,7 +282,8 @@ async fn delete_consumer(stream: &mut Stream<'_>, group: usize, consumer: &Bytes
 pub(crate) async fn xreadgroup(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     let query = parse_read(arguments, Id::Xreadgroup)?;
     let (name, consumer) = query.group.ok_or(MISSING_GROUP_OPTION)?;
-    let (mut found, now_ms) = (Vec::new(), store.now_ms());
+    let mut found = Vec::new();
+    let now_ms = store.now_ms();
     for (key, after) in query.streams.iter().zip(query.ids) {
         let mut stream = Stream::open(store, key).await?;
         let missing =
@@ -359,8 +365,8 @@ pub(crate) async fn xpending(store: &Store<'_>, arguments: &[Bytes]) -> Result<R
         // The summary takes no options.
         [] if arguments.len() == 3 => {
             let count = stream.pending_count(group);
-            let (first, last) =
-                (stream.pending_at(group, 0).await?, stream.pending_at(group, count.saturating_sub(1)).await?);
+            let first = stream.pending_at(group, 0).await?;
+            let last = stream.pending_at(group, count.saturating_sub(1)).await?;
             let (Some((first, _)), Some((last, _))) = (first, last) else {
                 return Ok(Reply::Array(vec![Reply::Integer(0), Reply::Null, Reply::Null, Reply::NullArray]));
             };
@@ -376,7 +382,8 @@ pub(crate) async fn xpending(store: &Store<'_>, arguments: &[Bytes]) -> Result<R
             ]))
         }
         [start, end, count, consumer @ ..] if consumer.len() <= 1 => {
-            let (start, end) = (parse_bound(start, Endpoint::Start)?, parse_bound(end, Endpoint::End)?);
+            let start = parse_bound(start, Endpoint::Start)?;
+            let end = parse_bound(end, Endpoint::End)?;
             let count = usize::try_from(integer(count).ok_or(CommandError::NotInteger)?).unwrap_or(0);
             let mut replies = Vec::new();
             let visit = |id: EntryId, pending: Pending| {

@@ -146,12 +146,13 @@ async fn describe_group(
     count: usize,
 ) -> Result<Reply, CommandError> {
     let group_consumers = stream.consumers(group_index).await?;
-    let (mut group_pending, mut pending_by_consumer) = (Vec::new(), vec![Vec::new(); group_consumers.len()]);
+    let mut group_pending = Vec::new();
+    let mut pending_by_consumer = vec![Vec::new(); group_consumers.len()];
     // Adds a pending entry to the lists of the group and of its consumer. Returns whether any list needs more entries.
     let visit = |id: EntryId, pending: Pending| {
         let id = Reply::Text(id.to_string());
-        let (delivered, delivery_count) =
-            (Reply::number(pending.delivered_ms), Reply::number(pending.delivery_count));
+        let delivered = Reply::number(pending.delivered_ms);
+        let delivery_count = Reply::number(pending.delivery_count);
         let consumer_index =
             group_consumers.binary_search_by(|consumer| consumer.name.cmp(&pending.consumer)).ok();
         if let Some(consumer_pending) = consumer_index

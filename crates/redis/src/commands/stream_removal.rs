@@ -42,7 +42,8 @@ const DEFAULT_SEQUENCE: u64 = 0;
 
 /// Parses `[KEEPREF | DELREF | ACKED] IDS count id [id …]`. The policy may also follow the IDs.
 fn parse(mut options: &[Bytes]) -> Result<(DeletePolicy, Vec<EntryId>), CommandError> {
-    let (mut policy, mut ids) = (None, None);
+    let mut policy = None;
+    let mut ids = None;
     while let [option, rest @ ..] = options {
         options = rest;
         let chosen = match option.to_ascii_lowercase().as_slice() {
@@ -71,7 +72,8 @@ fn parse(mut options: &[Bytes]) -> Result<(DeletePolicy, Vec<EntryId>), CommandE
 pub(crate) async fn xdelex(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     let (policy, ids) = parse(&arguments[2..])?;
     let mut stream = Stream::open(store, &arguments[1]).await?;
-    let (mut outcomes, mut must_save) = (Vec::with_capacity(ids.len()), false);
+    let mut outcomes = Vec::with_capacity(ids.len());
+    let mut must_save = false;
     for id in ids {
         let exists = stream.find(&[id]).await?[0].is_some();
         if !exists && matches!(policy, DeletePolicy::DelRef) {
@@ -118,9 +120,12 @@ pub(super) async fn trim(
         }
         (DeletePolicy::DelRef, _) => {}
     }
-    let (max_deleted, mut deleted, mut examined) = (stream.head.max_deleted, 0, 0);
+    let max_deleted = stream.head.max_deleted;
+    let mut deleted = 0;
+    let mut examined = 0;
     while deleted < count && examined < candidates {
-        let (start, batch) = (examined - deleted, BATCH_ENTRIES.min(count - deleted).min(candidates - examined));
+        let start = examined - deleted;
+        let batch = BATCH_ENTRIES.min(count - deleted).min(candidates - examined);
         for entry in stream.first_entries(start..start + batch).await? {
             deleted += u64::from(remove(stream, entry.id, policy).await? == DELETED);
             examined += 1;

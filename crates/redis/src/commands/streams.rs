@@ -47,7 +47,9 @@ pub(crate) async fn xsetid(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
     let smaller_than_error =
         |than: &str| CommandError::Other(format!("ERR The ID specified in XSETID is smaller than {than}"));
     let id = EntryId::parse(&arguments[2], DEFAULT_SEQUENCE)?;
-    let (mut added, mut max_deleted, mut options) = (None, None, &arguments[3..]);
+    let mut added = None;
+    let mut max_deleted = None;
+    let mut options = &arguments[3..];
     while let [option, value, rest @ ..] = options {
         match option.to_ascii_lowercase().as_slice() {
             b"entriesadded" => {
@@ -124,7 +126,8 @@ pub(crate) async fn xrange(
         Direction::Forward => (&arguments[2], &arguments[3]),
         Direction::Backward => (&arguments[3], &arguments[2]),
     };
-    let (start, end) = (parse_bound(start, Endpoint::Start)?, parse_bound(end, Endpoint::End)?);
+    let start = parse_bound(start, Endpoint::Start)?;
+    let end = parse_bound(end, Endpoint::End)?;
     let count = match &arguments[4..] {
         [] => u64::MAX,
         [option, count] if option.eq_ignore_ascii_case(b"count") => {
@@ -179,8 +182,12 @@ const KEYWORD_SEARCH_START: usize = 4;
 /// `[GROUP group consumer] [COUNT count] [BLOCK milliseconds] [NOACK] STREAMS key … id …`
 pub(crate) fn parse_read(arguments: &[Bytes], command: Id) -> Result<ReadQuery<'_>, CommandError> {
     let is_xreadgroup = command == Id::Xreadgroup;
-    let (mut group, mut count, mut timeout, mut no_ack) = (None, u64::MAX, None, false);
-    let (mut position, mut min_idle_ms) = (1, None);
+    let mut group = None;
+    let mut count = u64::MAX;
+    let mut timeout = None;
+    let mut no_ack = false;
+    let mut position = 1;
+    let mut min_idle_ms = None;
     while let Some(option) = arguments.get(position) {
         let number =
             || arguments.get(position + 1).and_then(|number| integer(number)).ok_or(CommandError::NotInteger);
@@ -264,7 +271,8 @@ fn check_relative_ids(ids: &[Bytes], command: Id) -> Result<(), CommandError> {
 pub(crate) async fn xread(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     let query = parse_read(arguments, Id::Xread)?;
     let bytes_max = store.limits().connection_reply_bytes_max;
-    let (mut found, mut bytes) = (Vec::new(), 0);
+    let mut found = Vec::new();
+    let mut bytes = 0;
     for (key, after) in query.streams.iter().zip(query.ids) {
         let mut stream = Stream::open(store, key).await?;
         let start = match &after[..] {

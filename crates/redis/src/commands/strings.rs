@@ -19,7 +19,8 @@ pub(crate) async fn get(store: &Store<'_>, key: &Bytes) -> Result<Reply, Command
 /// `MGET key [key …]`: reads each key independently, and fails if any read fails. Keys of other data types yield nil.
 pub(crate) async fn mget(store: &Store<'_>, keys: &[Bytes]) -> Result<Reply, CommandError> {
     let bytes_max = store.limits().connection_reply_bytes_max;
-    let (mut replies, mut bytes) = (vec![Reply::Null; keys.len()], 0);
+    let mut replies = vec![Reply::Null; keys.len()];
+    let mut bytes = 0;
     let mut add = |index: usize, value: Result<Option<Bytes>, CommandError>| {
         match value {
             Ok(Some(value)) => (bytes, replies[index]) = (bytes + value.len(), Reply::Bulk(value)),
@@ -66,10 +67,12 @@ pub(crate) async fn strlen(store: &Store<'_>, key: &Bytes) -> Result<Reply, Comm
 
 /// `APPEND key value`
 pub(crate) async fn append(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
-    let (key, bytes) = (&arguments[1], arguments[2].clone());
+    let key = &arguments[1];
+    let bytes = arguments[2].clone();
     if bytes.is_empty() {
         // As in Redis, appending an empty string must create a missing key. `Change::Append` would not, so run `SETNX key ""` first.
-        let (unused_command_name, empty_value) = (Bytes::new(), Bytes::new());
+        let unused_command_name = Bytes::new();
+        let empty_value = Bytes::new();
         if setnx(store, &[unused_command_name, key.clone(), empty_value]).await? == Reply::Integer(1) {
             return Ok(Reply::Integer(0));
         }

@@ -82,7 +82,10 @@ pub(crate) async fn expire(
 
 /// Parses `NX`, `XX`, `GT` and `LT`. `Absent` and `Present` refer to the key's current expiry time, not to the key.
 fn parse_condition(options: &[Bytes]) -> Result<ExpiryCondition, CommandError> {
-    let (mut absent, mut present, mut later, mut earlier) = (false, false, false, false);
+    let mut absent = false;
+    let mut present = false;
+    let mut later = false;
+    let mut earlier = false;
     for option in options {
         match option.to_ascii_lowercase().as_slice() {
             b"nx" => absent = true,

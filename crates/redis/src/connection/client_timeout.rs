@@ -151,7 +151,8 @@ impl<IO: ClientIo> Connection<'_, IO> {
             return Some((Stall::Replies, self.replies.sent_bytes + self.input.received_bytes));
         }
         let is_reading = self.input.state == InputState::Open && !self.is_backpressured();
-        let (request_number, transaction) = (self.replies.next_number(), &self.session.transaction);
+        let request_number = self.replies.next_number();
+        let transaction = &self.session.transaction;
         if is_reading && self.input.has_partial_request() {
             return Some((Stall::Request(request_number), self.input.received_bytes));
         }

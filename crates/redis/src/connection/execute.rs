@@ -152,9 +152,11 @@ async fn run_per_key(server: &Server, command: &mut Command) -> Result<Reply, Co
         },
         None => None,
     };
-    let (mut attempts, mut deadline) = (0, None);
+    let mut attempts = 0;
+    let mut deadline = None;
     while attempts < PER_KEY_ATTEMPTS_MAX {
-        let (user, prefetched) = (command.user.as_deref(), prefetched.as_deref());
+        let user = command.user.as_deref();
+        let prefetched = prefetched.as_deref();
         let store = Store { user, prefetched, memory: Some(&server.memory), ..Store::new(&*server.store, *scope) };
         let result = match long_read::execute_if_short(store, spec, arguments).await {
             Some(result) => result,

@@ -109,7 +109,8 @@ impl<IO: ClientIo> Connection<'_, IO> {
     }
 
     fn encode_handover(&mut self) -> Option<Vec<u8>> {
-        let (session, mailbox) = (&mut self.session, &self.client.mailbox);
+        let session = &mut self.session;
+        let mailbox = &self.client.mailbox;
         let requests = self.replies.first_unanswered.checked_sub(session.subscriber_from.take()?)?;
         // Keyspace events and invalidations have no place in the sequences.
         let notifications = Gap::of_notifications();
@@ -154,7 +155,8 @@ impl<IO: ClientIo> Connection<'_, IO> {
     pub(super) fn resume(&mut self, subscriber: &[u8]) -> Result<(), CommandError> {
         let Subscriber { position, names } = Subscriber::decode(subscriber).map_err(|_| CommandError::Syntax)?;
         let lists = || KINDS.into_iter().zip(&names).filter(|(_, Names(names))| !names.is_empty());
-        let (mut subscriptions, mailbox) = (self.session.subscriptions.clone(), &self.client.mailbox);
+        let mut subscriptions = self.session.subscriptions.clone();
+        let mailbox = &self.client.mailbox;
         for ((kind, id), Names(names)) in lists() {
             let spec = &COMMANDS[id as usize];
             subscriptions.check_limit(self.server, names)?;

@@ -46,8 +46,11 @@ pub(super) struct Input {
 
 impl Input {
     pub(super) fn new(limits: &Limits) -> Self {
-        let (parser, unparsed, read_ahead) = (RequestParser::new(limits), BytesMut::new(), ReadAhead::default());
-        let (state, read_bytes) = (InputState::Open, READ_BYTES_MIN);
+        let parser = RequestParser::new(limits);
+        let unparsed = BytesMut::new();
+        let read_ahead = ReadAhead::default();
+        let state = InputState::Open;
+        let read_bytes = READ_BYTES_MIN;
         Self { state, parser, unparsed, needs_more: true, read_bytes, read_ahead, received_bytes: 0 }
     }
 

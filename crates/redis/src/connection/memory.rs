@@ -66,7 +66,8 @@ pub(super) struct MemoryWait {
 
 impl Budget {
     pub(super) fn new(memory: &Memory) -> Self {
-        let (window, candidate) = (WINDOW_INITIAL, memory.evictor.register());
+        let window = WINDOW_INITIAL;
+        let candidate = memory.evictor.register();
         Self { counted_bytes: 0, admitted_bytes: 0, typical_bytes: None, window, waiting: None, candidate }
     }
 }
@@ -75,7 +76,8 @@ impl<IO: ClientIo> Connection<'_, IO> {
     /// Whether another request may be parsed, given the commands in flight and the unread replies.
     pub(super) fn may_parse_request(&self) -> bool {
         let limits = self.server.store.limits();
-        let (reply_bytes, request_bytes) = (self.reply_bytes(), self.scheduler.request_bytes);
+        let reply_bytes = self.reply_bytes();
+        let request_bytes = self.scheduler.request_bytes;
         let reply_bytes_max = match self.session.user {
             Some(_) => limits.connection_reply_bytes_max,
             None => UNAUTHENTICATED_REPLY_BYTES_MAX,
@@ -113,7 +115,8 @@ impl<IO: ClientIo> Connection<'_, IO> {
         if reply.is_error() {
             return;
         }
-        let (bytes, typical_bytes) = (reply.bytes(), self.budget.typical_bytes.unwrap_or(0));
+        let bytes = reply.bytes();
+        let typical_bytes = self.budget.typical_bytes.unwrap_or(0);
         // The estimate rises to the size of a larger reply immediately, but falls by at most 1/64 with each reply.
         self.budget.typical_bytes = Some(bytes.max(typical_bytes - typical_bytes / 64));
         self.server.memory.record_reply_size(bytes);
@@ -124,7 +127,8 @@ impl<IO: ClientIo> Connection<'_, IO> {
         if !command.returns_data() {
             return true;
         }
-        let (memory, reservation) = (&self.server.memory, self.reservation_bytes());
+        let memory = &self.server.memory;
+        let reservation = self.reservation_bytes();
         if self.is_idle() {
             return memory.can_reserve_reply(self.budget.counted_bytes, reservation);
         }
@@ -222,7 +226,8 @@ impl<IO: ClientIo> Connection<'_, IO> {
     /// Reports the pinned memory to the evictor. `message_bytes` covers queued pub/sub and invalidation messages. `own_bytes` covers
     /// everything except those messages and the replies.
     fn report_pinned(&self, own_bytes: usize, message_bytes: usize) {
-        let (memory, candidate) = (&self.server.memory, &self.budget.candidate);
+        let memory = &self.server.memory;
+        let candidate = &self.budget.candidate;
         let transferred_bytes = self.input.received_bytes + self.replies.sent_bytes;
         let subscription_bytes = self.session.subscriptions.bytes();
         // `private_bytes` is the part of `bytes` that no other connection shares. Published messages, for example, are shared.
@@ -232,7 +237,8 @@ impl<IO: ClientIo> Connection<'_, IO> {
         // A blocking command, such as BLPOP, runs exclusively: no other command of the connection is in flight.
         let is_blocked = self.scheduler.is_exclusive && self.client.is_blocked();
         if self.replies.output.bytes() > 0 || is_blocked {
-            let (own_bytes, reply_bytes) = (own_bytes - subscription_bytes, self.replies.bytes());
+            let own_bytes = own_bytes - subscription_bytes;
+            let reply_bytes = self.replies.bytes();
             let private_replies = if self.session.subscriptions.is_empty() { reply_bytes } else { 0 };
             return pin(own_bytes + reply_bytes + message_bytes, own_bytes + private_replies);
         }
@@ -249,7 +255,8 @@ impl<IO: ClientIo> Connection<'_, IO> {
     }
 
     fn publish_statistics(&self) {
-        let (stats, read_ahead_bytes) = (&self.client.stats, self.input.read_ahead.held_bytes());
+        let stats = &self.client.stats;
+        let read_ahead_bytes = self.input.read_ahead.held_bytes();
         stats.input_bytes.store(self.input.unparsed.len() + read_ahead_bytes, Relaxed);
         stats.input_capacity_bytes.store(self.input.unparsed.capacity() + read_ahead_bytes, Relaxed);
         stats.request_bytes.store(self.scheduler.request_bytes, Relaxed);

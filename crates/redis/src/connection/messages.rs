@@ -24,11 +24,13 @@ impl<IO: ClientIo> Connection<'_, IO> {
     /// Records a command's keys for `CLIENT TRACKING`, if it is enabled. A key that the command reads is recorded only if the
     /// client caches the reply. A key that it writes is recorded so that the client's cached copy can be invalidated.
     pub(super) fn track_keys(&mut self, command: &Command) {
-        let (caches_reply, tracking) = (self.session.tracking.should_track_next(), &mut self.session.tracking);
+        let caches_reply = self.session.tracking.should_track_next();
+        let tracking = &mut self.session.tracking;
         if tracking.options.mode.is_none() {
             return;
         }
-        let (table, client_id) = (&self.server.broker.tracking_table, self.client.id);
+        let table = &self.server.broker.tracking_table;
+        let client_id = self.client.id;
         tracking.cached.get_or_insert_with(|| CachedKeys::new(table.clone(), client_id));
         // The command itself and, for `EXEC`, the queued commands that access the store.
         let executed = || {

@@ -240,7 +240,8 @@ impl<IO: ClientIo> Connection<'_, IO> {
     /// is admitted only when nothing else is in flight. A command that lacks memory or admission holds up all later commands. An
     /// admitted command holds up only the commands on its own keys, and ordered writes.
     fn start_requests(&mut self, yield_at_number: u64) {
-        let (mut now, mut order) = (None, None);
+        let mut now = None;
+        let mut order = None;
         while self.replies.next_number() < yield_at_number
             && self.may_parse_request()
             && let Some(command) = self.deferred_command.take().or_else(|| self.next_command(yield_at_number))
@@ -350,7 +351,8 @@ impl<IO: ClientIo> Connection<'_, IO> {
 
     /// Records a finished command in the metrics, and in the slow log if it was slow.
     fn record_metrics(&mut self, command: &Command, started: Instant, reply: &Reply) {
-        let (duration, Command { spec, arguments, .. }) = (started.elapsed(), command);
+        let duration = started.elapsed();
+        let Command { spec, arguments, .. } = command;
         self.server.metrics.resp(spec).record(duration, reply.is_error());
         self.server.slow_log.record(spec, arguments, duration, || self.server.store.now_ms(), self.client);
         self.server.hot_keys.record(|| command.observation(duration, reply));

@@ -114,7 +114,8 @@ impl<IO: ClientIo> Connection<'_, IO> {
             self.server.metrics.audit.command(user, self.client.endpoints.remote, &command);
         }
         if self.server.monitors.is_active() && !self.session.is_monitor {
-            let (now_ms, database) = (self.server.store.now_ms(), self.session.database);
+            let now_ms = self.server.store.now_ms();
+            let database = self.session.database;
             self.server.monitors.broadcast(now_ms, database, self.client, spec, &arguments);
         }
         self.session.user_commands.fetch_add(1, Relaxed);
@@ -222,7 +223,8 @@ impl<IO: ClientIo> Connection<'_, IO> {
         }
         match spec.id {
             Id::Watch => {
-                let (database, keys) = (command.scope.database, &command.arguments[1..]);
+                let database = command.scope.database;
+                let keys = &command.arguments[1..];
                 let transaction = self.session.transaction.watch(database, keys, command.bytes, bytes_max)?;
                 command.transaction = Some(Box::new(transaction));
             }
@@ -293,7 +295,8 @@ impl<IO: ClientIo> Connection<'_, IO> {
 
     /// Answers a local command, records its metrics, and applies its effects on the connection.
     fn answer_and_record(&mut self, command: &Command) -> Reply {
-        let (started, spec) = (Instant::now(), command.spec);
+        let started = Instant::now();
+        let spec = command.spec;
         let reply = self.answer_locally(command);
         self.record_metrics(command, started, &reply);
         let status = if reply.is_error() { RequestStatus::Failed } else { RequestStatus::Succeeded };

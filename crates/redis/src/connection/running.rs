@@ -117,7 +117,8 @@ impl<'a> RunningBatches<'a> {
     }
 
     fn run(&mut self, mut batch: Batch, permits: Option<Permits>) {
-        let (server, client) = (self.server, self.client);
+        let server = self.server;
+        let client = self.client;
         let future = Box::pin(async move {
             execute::run(server, client, &mut batch.commands).await;
             permits.into_iter().for_each(|permits| server.metrics.admission.release(permits));

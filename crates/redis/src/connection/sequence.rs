@@ -91,7 +91,10 @@ type Candidate<'a> = (&'a Command, Option<u16>);
 
 /// Returns the first commands, as far as they can be in one program.
 fn mergeable_prefix<'a>(waiting: &[&'a Command], order: PipelineOrder) -> Vec<Candidate<'a>> {
-    let (mut candidates, mut all_slots, mut bytes, mut user) = (Vec::new(), BTreeSet::new(), 0, None);
+    let mut candidates = Vec::new();
+    let mut all_slots = BTreeSet::new();
+    let mut bytes = 0;
+    let mut user = None;
     for (index, &command) in waiting.iter().enumerate() {
         let starts_long_run = waiting[index..]
             .first_chunk::<LONG_DELETION_RUN>()

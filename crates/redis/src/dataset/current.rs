@@ -99,7 +99,8 @@ pub async fn remove(store: &dyn KeyValue, key: &Key) -> Result<(), RequestError>
 pub async fn scan_keys(store: &dyn KeyValue, cursor: u64) -> Result<KeyPage, RequestError> {
     let ring = store.ring().ok_or(RequestError::NoRing)?;
     // A sloppy scan could miss keys.
-    let (all_databases, strict) = (None, Consistency { strict: true, ..Consistency::default() });
+    let all_databases = None;
+    let strict = Consistency { strict: true, ..Consistency::default() };
     let page = scan::walk(store, all_databases, strict, &ring, cursor, PAGE_KEYS, PAGE_PARTITIONS_MAX).await?;
     let existing = page.items.iter().filter(|item| item.exists).map(|item| &item.key);
     let client_data =
@@ -125,7 +126,8 @@ pub async fn has_keys(store: &dyn KeyValue) -> Result<bool, RequestError> {
 /// # Errors
 /// Returns the store's [`RequestError`].
 pub async fn has_more_keys_than(store: &dyn KeyValue, limit: u64) -> Result<bool, RequestError> {
-    let (mut count, mut next_cursor) = (0, Some(0));
+    let mut count = 0;
+    let mut next_cursor = Some(0);
     while let Some(cursor) = next_cursor {
         let page = scan_keys(store, cursor).await?;
         count += page.keys.len() as u64;

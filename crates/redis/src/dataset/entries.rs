@@ -27,7 +27,8 @@ pub type Entry = (Bytes, Object);
 /// Divides entries with distinct keys into groups for [`put_entries`].
 #[must_use]
 pub fn group_entries(entries: Vec<Entry>) -> Vec<Vec<Entry>> {
-    let (mut groups, mut by_slot) = (Vec::new(), BTreeMap::<u16, (Vec<Entry>, usize)>::new());
+    let mut groups = Vec::new();
+    let mut by_slot = BTreeMap::<u16, (Vec<Entry>, usize)>::new();
     for entry in entries {
         if is_plain(&entry) || may_have_siblings(&entry) {
             groups.push(vec![entry]);

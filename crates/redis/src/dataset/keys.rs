@@ -159,7 +159,8 @@ fn to_item(pages: &SnapshotStore, stored: &Bytes, object: Object) -> Result<Opti
 /// Returns a [`PutError`] if the key was not restored.
 pub async fn put(store: &dyn KeyValue, item: &Item) -> Result<(), PutError> {
     let (database, value) = check_storable(store, item)?;
-    let (key, expires_at_ms) = (&item.key, item.expires_at_ms);
+    let key = &item.key;
+    let expires_at_ms = item.expires_at_ms;
     if let Value::String(string) = value
         && !needs_chunks(store, string)
     {
@@ -210,7 +211,8 @@ pub async fn put_if_unchanged(store: &dyn KeyValue, item: &Item, version: u64) -
 /// Returns a [`PutError`] if the write failed.
 pub async fn put_if_absent(store: &dyn KeyValue, item: &Item) -> Result<bool, PutError> {
     let (database, value) = check_storable(store, item)?;
-    let (key, scope) = (&item.key, Scope { database, ..Scope::default() });
+    let key = &item.key;
+    let scope = Scope { database, ..Scope::default() };
     let stored_key = database.stored_key(key);
     // The conditions below ignore hidden siblings. This also avoids writing a large collection needlessly.
     if store.get(stored_key.clone(), scope.consistency).await?.exists_at(store.now_ms()) {
@@ -219,7 +221,8 @@ pub async fn put_if_absent(store: &dyn KeyValue, item: &Item) -> Result<bool, Pu
     if let Value::String(string) = value
         && !needs_chunks(store, string)
     {
-        let (bytes, expiry) = (Some(string.clone()), Expiry::At(item.expires_at_ms));
+        let bytes = Some(string.clone());
+        let expiry = Expiry::At(item.expires_at_ms);
         // `read` requests the previous value. In the outcome, `done` is whether the condition held and the write was applied.
         let change = Change::Replace { bytes, expiry, only: Condition::Absent, read: false };
         return match store.change(stored_key, change, scope.consistency).await? {
@@ -264,7 +267,8 @@ async fn put_in_parts(
     if_exists: IfExists,
     version: Option<u64>,
 ) -> Result<bool, PutError> {
-    let (key, temporary) = (&item.key, temporary_key(store, slot(&database.stored_key(&item.key))));
+    let key = &item.key;
+    let temporary = temporary_key(store, slot(&database.stored_key(&item.key)));
     let delete = |key: &Bytes| vec![argument("DEL"), key.clone()];
     let rename = vec![
         expiry_command(&temporary, item.expires_at_ms),
@@ -422,7 +426,8 @@ async fn execute_if(
     version: Option<u64>,
 ) -> Result<Option<Vec<Bytes>>, PutError> {
     let command = |arguments| Command { arguments, database: database.number().into() };
-    let (key, commands) = (database.stored_key(key), Vec::from_iter(commands.into_iter().map(command)));
+    let key = database.stored_key(key);
+    let commands = Vec::from_iter(commands.into_iter().map(command));
     let mut state = version;
     for _ in 0..SWEPT_ATTEMPTS {
         // The key needs no claim: a plain write that the transaction does not see is ordered after it.
@@ -440,7 +445,8 @@ async fn execute_if(
             return Ok(Some(result.replies));
         }
         // A sweep of expired fields changes the state, but not the version.
-        let (current, now_ms) = (read_object(store, &key).await?, store.now_ms());
+        let current = read_object(store, &key).await?;
+        let now_ms = store.now_ms();
         if version_of(&current, now_ms) != version {
             break;
         }
@@ -468,14 +474,16 @@ pub async fn put_libraries(
     codes: &[Bytes],
     if_exists: IfExists,
 ) -> Result<Vec<String>, RequestError> {
-    let (functions, mut errors) = (Functions::default(), Vec::new());
+    let functions = Functions::default();
+    let mut errors = Vec::new();
     // First try to replace the libraries all at once. Loading them one by one, which is the fallback, can report a name conflict if a
     // function has moved from one library to another.
     if if_exists == IfExists::Replace && functions.put(store, codes).await.is_ok() {
         return Ok(errors);
     }
     for code in codes {
-        let (name, client_command) = (parse_name(code).unwrap_or_else(|_| excerpt(Some(code))), None);
+        let name = parse_name(code).unwrap_or_else(|_| excerpt(Some(code)));
+        let client_command = None;
         match functions.load(store, code, if_exists == IfExists::Replace, client_command).await {
             Ok(_) => {}
             Err(CommandError::Request(error)) => return Err(error),

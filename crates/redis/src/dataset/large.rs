@@ -191,7 +191,8 @@ fn diff_elements<T: PartialEq>(
     from: impl Iterator<Item = (Bytes, T)>,
     to: impl Iterator<Item = (Bytes, T)>,
 ) -> Option<Difference<T>> {
-    let (mut from, mut added) = (from.collect::<HashMap<_, _>>(), Vec::new());
+    let mut from = from.collect::<HashMap<_, _>>();
+    let mut added = Vec::new();
     for (name, value) in to {
         if from.remove(&name).as_ref() != Some(&value) {
             added.push((name, value));
@@ -271,7 +272,8 @@ fn split_entries(stream: &Stream) -> Split {
 /// If there are at most `PENDING_MAX` pending entries, they stay in their groups. Otherwise the later parts add them with XCLAIM,
 /// except for those that were deleted from the stream.
 fn split_groups(stream: &Stream) -> (Vec<Group>, Vec<Part>) {
-    let (mut groups, mut parts) = (stream.groups.clone(), Vec::new());
+    let mut groups = stream.groups.clone();
+    let mut parts = Vec::new();
     if groups.iter().map(|group| group.pending.len()).sum::<usize>() <= PENDING_MAX {
         return (groups, parts);
     }
@@ -312,7 +314,9 @@ fn claim(group: &Bytes, pending: &[Pending]) -> Vec<Bytes> {
 
 /// Splits elements into parts. Returns the first part and the remaining ones.
 fn split_parts<T>(elements: &[T], bytes: impl Fn(&T) -> usize) -> (&[T], Vec<&[T]>) {
-    let (mut parts, mut start, mut size) = (Vec::new(), 0, 0);
+    let mut parts = Vec::new();
+    let mut start = 0;
+    let mut size = 0;
     for (index, element) in elements.iter().enumerate() {
         let element_bytes = bytes(element);
         if index > start && (size + element_bytes > PART_BYTES_MAX || index - start == PART_ELEMENTS_MAX) {

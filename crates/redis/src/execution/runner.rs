@@ -101,7 +101,8 @@ impl ProgramRunner for Runner {
         };
         let [Command { arguments, database }] = &commands[..] else { return None };
         let spec = lookup_command(arguments).ok().filter(|spec| spec.access == Access::Read)?;
-        let (database, protocol) = (Database::from_number(*database)?, protocol_of(&options));
+        let database = Database::from_number(*database)?;
+        let protocol = protocol_of(&options);
         let store = SnapshotStore::new(self.read_limits.clone(), self.memory.clone(), snapshot, options);
         store.limit_steps(READ_STEPS_MAX);
         let reply =
@@ -146,13 +147,15 @@ impl Runner {
         if let Err(outcome) = check_watched(&watched, snapshot) {
             return Some(Err(outcome));
         }
-        let (protocol, user) = (protocol_of(&options), parse_user(&user));
+        let protocol = protocol_of(&options);
+        let user = parse_user(&user);
         let store = self.store(snapshot, options);
         if interrupt_at.is_some() {
             store.limit_command_pages(SHORT_PAGES_MAX);
         }
         let bytes_max = self.limits.connection_reply_bytes_max;
-        let (mut replies, mut reply_bytes) = (Vec::with_capacity(commands.len()), 0);
+        let mut replies = Vec::with_capacity(commands.len());
+        let mut reply_bytes = 0;
         let mut time_limit = is_time_limited.then(lua::TimeLimit::start);
         for Command { arguments, database } in &commands {
             if interrupt_at.is_some_and(|at| Instant::now() >= at || arguments.len() > SHORT_ARGUMENTS_MAX) {

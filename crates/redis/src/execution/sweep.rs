@@ -48,7 +48,8 @@ pub(super) fn run(pages: &[Bytes], snapshot: &Snapshot) -> ProgramOutcome {
         Ok(objects) => objects,
         Err(missing) => return ProgramOutcome::NeedsKeys(missing),
     };
-    let (mut write_context, mut writes) = (snapshot.write_context, Vec::new());
+    let mut write_context = snapshot.write_context;
+    let mut writes = Vec::new();
     let mut tombstone_over = |object: &Object| overwrite(object, Payload::Tombstone, &mut write_context);
     let now_ms = snapshot.write_context.now_ms;
     if let Some(key) = objects.pop().and_then(|page_zero| Some(page_zero.visible(now_ms)?.string())) {
@@ -88,7 +89,9 @@ fn delete_free_pages(list: PageKey, snapshot: &Snapshot) -> ProgramOutcome {
             writes: Vec::new(),
         };
     };
-    let (mut write_context, mut writes, mut bytes) = (snapshot.write_context, Vec::new(), 0);
+    let mut write_context = snapshot.write_context;
+    let mut writes = Vec::new();
+    let mut bytes = 0;
     // The list consists of big-endian page numbers, eight bytes each.
     for &number in numbers.as_chunks::<8>().0.iter().take(FREE_PAGES_MAX) {
         let page = PageKey { number: u64::from_be_bytes(number), ..list }.stored_key();

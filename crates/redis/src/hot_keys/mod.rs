@@ -44,7 +44,8 @@ pub struct Observation {
 
 impl Observation {
     fn usage(&self, is_write: bool, parts: usize) -> Usage {
-        let (bytes, micros) = (self.bytes / parts, self.duration.as_micros() as u64 / parts as u64);
+        let bytes = self.bytes / parts;
+        let micros = self.duration.as_micros() as u64 / parts as u64;
         Usage { reads: u64::from(!is_write), writes: u64::from(is_write), bytes: bytes as u64, micros }
     }
 

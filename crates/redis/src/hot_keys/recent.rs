@@ -73,7 +73,8 @@ impl Busiest {
         let samples = ranked(reports.iter().flat_map(|report| report.keys.iter().cloned()), Usage::requests);
         let significant = samples.iter().take_while(|found| found.usage.requests() >= SAMPLES_MIN);
         let significant: HashSet<_> = significant.map(|found| &found.key).collect();
-        let (mut total, mut rates) = (Usage::default(), Vec::new());
+        let mut total = Usage::default();
+        let mut rates = Vec::new();
         for report in reports {
             let per_second = |count: u64| count.saturating_mul(SAMPLE_RATIO * 1000) / report.period_ms.max(1);
             total.add(report.total.map(per_second));

@@ -115,7 +115,8 @@ fn is_name_byte(byte: u8) -> bool {
 }
 
 fn path<'a>(scanner: &mut Scanner<'a>) -> Result<Path<'a>, JsonError> {
-    let (text, mut all) = (scanner.text, Vec::new());
+    let text = scanner.text;
+    let mut all = Vec::new();
     let first = scanner.take_while(is_name_byte);
     match first {
         "" if text.is_empty() => return Err(scanner.error("expected a name")),

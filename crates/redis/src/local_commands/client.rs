@@ -145,7 +145,8 @@ impl ClientLister for ServerClientLister {
         let (Some(server), Ok(filter)) = (self.0.upgrade(), ClientFilter::parse(filter, UNUSED_ERROR_TEXT)) else {
             return String::new();
         };
-        let (now_ms, mut lines) = (server.store.now_ms(), String::new());
+        let now_ms = server.store.now_ms();
+        let mut lines = String::new();
         // The caller is connected to another node, so use an ID that no connection has.
         let caller_id = 0;
         for client in
@@ -155,8 +156,8 @@ impl ClientLister for ServerClientLister {
                 break;
             }
             // Offset the ID. Otherwise a caller that passes it to `CLIENT KILL` would close an unrelated connection on its own node.
-            let (id, line) =
-                (client.id + (u64::from(own_ring_index) + 1) * NODE_ID_STRIDE, list_line(client, now_ms));
+            let id = client.id + (u64::from(own_ring_index) + 1) * NODE_ID_STRIDE;
+            let line = list_line(client, now_ms);
             lines.push_str(&format!("id={id} {}\n", line.split_once(' ').unwrap_or_default().1));
         }
         lines

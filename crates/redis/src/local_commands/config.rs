@@ -82,7 +82,8 @@ pub(crate) async fn answer_cluster_wide(server: &Server, arguments: &[Bytes]) ->
 /// * any other known setting, if the new value equals the current one.
 fn set(server: &Server, pairs: &[Bytes]) -> Result<Reply, CommandError> {
     let settings = settings(server);
-    let (mut seen_names, mut updates) = (Vec::new(), Vec::new());
+    let mut seen_names = Vec::new();
+    let mut updates = Vec::new();
     for pair in pairs.chunks_exact(2) {
         let name = pair[0].to_ascii_lowercase();
         let Some((name, current_value)) = settings.iter().find(|(known, _)| known.as_bytes() == name) else {

@@ -67,7 +67,9 @@ fn parse_settings(options: &[Bytes], started_ms: u64) -> Result<Settings, Comman
     if !tracks_time && !tracks_bytes {
         return Err(CommandError::Fixed("ERR METRICS no valid metrics passed. Supported: CPU|NET"));
     }
-    let (mut count, mut duration_seconds, mut sample_ratio) = (DEFAULT_COUNT, None, 1);
+    let mut count = DEFAULT_COUNT;
+    let mut duration_seconds = None;
+    let mut sample_ratio = 1;
     for option in rest.chunks(2) {
         match (option[0].to_ascii_lowercase().as_slice(), option.get(1)) {
             (b"count", Some(word)) => count = number(word, 64, "ERR COUNT must be between 1 and 64")?,
@@ -78,8 +80,8 @@ fn parse_settings(options: &[Bytes], started_ms: u64) -> Result<Settings, Comman
                 sample_ratio = number(word, i32::MAX as u64, "ERR SAMPLE ratio must be positive")?
             }
             (b"slots", Some(_)) => {
-                let (command, reason) =
-                    (String::from("hotkeys start slots"), "is not available: a session covers all hash slots");
+                let command = String::from("hotkeys start slots");
+                let reason = "is not available: a session covers all hash slots";
                 return Err(CommandError::Unsupported { command, reason });
             }
             _ => return Err(CommandError::Syntax),

@@ -147,7 +147,8 @@ fn persistence(server: &Server) -> Fields {
 }
 
 fn counters(server: &Server, overview: &Overview) -> Fields {
-    let (totals, rates) = (server.metrics.totals(), server.metrics.rates());
+    let totals = server.metrics.totals();
+    let rates = server.metrics.rates();
     let subscribed_count = |subscription| {
         let names = NameFilter::Matching(Bytes::from_static(b"*"));
         let all_tenants = b"";

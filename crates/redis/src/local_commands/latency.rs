@@ -35,7 +35,8 @@ pub(crate) fn answer(server: &Server, arguments: &[Bytes]) -> Result<Reply, Comm
 /// took at most that long. The bound of the last bucket is `u64::MAX`.
 fn histogram(stats: &CommandStats) -> Reply {
     let bounds = BUCKET_MICROS.into_iter().chain([u64::MAX]);
-    let (mut pairs, mut cumulative) = (Vec::new(), 0);
+    let mut pairs = Vec::new();
+    let mut cumulative = 0;
     for (bound, count) in bounds.zip(stats.buckets) {
         cumulative += count;
         if count > 0 {

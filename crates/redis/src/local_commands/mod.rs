@@ -91,7 +91,8 @@ fn hello(
             None => return Err(CommandError::Fixed("ERR Protocol version is not an integer or out of range")),
         },
     };
-    let (mut client_name, mut login) = (None, client.login());
+    let mut client_name = None;
+    let mut login = client.login();
     let mut options = arguments.get(2..).unwrap_or_default();
     while let [option, rest @ ..] = options {
         options = match (option.to_ascii_lowercase().as_slice(), rest) {

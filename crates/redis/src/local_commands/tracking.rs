@@ -71,7 +71,9 @@ fn is_incompatible_mode(current: Option<TrackingMode>, requested: Option<Trackin
 
 /// Parses the options after `ON` or `OFF`. The returned `mode` is always set; in a session, `None` means that tracking is off.
 fn parse(clients: &Clients, arguments: &[Bytes]) -> Result<TrackingOptions, CommandError> {
-    let (mut options, mut modes, mut arguments) = (TrackingOptions::default(), Vec::new(), arguments.iter());
+    let mut options = TrackingOptions::default();
+    let mut modes = Vec::new();
+    let mut arguments = arguments.iter();
     while let Some(option) = arguments.next() {
         match option.to_ascii_lowercase().as_slice() {
             b"bcast" => modes.push(TrackingMode::Broadcast),

@@ -175,7 +175,8 @@ pub(super) fn zipmap(mut input: Bytes) -> Result<Vec<Bytes>, RdbError> {
 
 /// Decodes the members of an intset.
 pub(super) fn intset(mut input: Bytes) -> Result<Vec<Bytes>, RdbError> {
-    let (width, count) = (input.try_get_u32_le()?, input.try_get_u32_le()?);
+    let width = input.try_get_u32_le()?;
+    let count = input.try_get_u32_le()?;
     if u64::from(width) * u64::from(count) != input.len() as u64 {
         return Err(CORRUPT);
     }

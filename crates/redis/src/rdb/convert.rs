@@ -37,7 +37,8 @@ pub fn convert(
 ) -> Result<ConversionStats, RdbError> {
     // `as_of` omits the fields and members that have already expired.
     let mut file = File::open(input)?.as_of(now_ms);
-    let (mut stats, mut selected_database) = (ConversionStats::default(), 0);
+    let mut stats = ConversionStats::default();
+    let mut selected_database = 0;
     while let Some(item) = file.next_item()? {
         let value = match item.value {
             _ if item.expires_at_ms.is_some_and(|at_ms| at_ms <= now_ms) => {

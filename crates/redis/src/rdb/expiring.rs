@@ -47,7 +47,9 @@ const DRAGONFLY_SET: u8 = 32;
 pub(super) fn read<R: Read>(input: &mut Reader<R>, kind: u8, version: u32) -> Result<Option<Decoded>, RdbError> {
     let fields = match kind {
         VALKEY_HASH if version >= super::VALKEY_VERSION_MIN => input.repeated(|input| {
-            let (name, value, at_ms) = (input.string()?, input.string()?, input.u64_le()?);
+            let name = input.string()?;
+            let value = input.string()?;
+            let at_ms = input.u64_le()?;
             // -1 means that the field never expires.
             Ok(field(name, value, i64::try_from(at_ms).map_or(0, i64::cast_unsigned)))
         })?,
@@ -55,8 +57,8 @@ pub(super) fn read<R: Read>(input: &mut Reader<R>, kind: u8, version: u32) -> Re
             read_redis_fields(input, kind)?
         }
         DRAGONFLY_HASH | DRAGONFLY_SET if version <= super::DRAGONFLY_VERSION_MAX => input.repeated(|input| {
-            let (name, value) =
-                (input.string()?, if kind == DRAGONFLY_HASH { input.string()? } else { Bytes::new() });
+            let name = input.string()?;
+            let value = if kind == DRAGONFLY_HASH { input.string()? } else { Bytes::new() };
             // A negative time means that the field never expires.
             let at_s = u64::try_from(parse_time(&input.string()?)?).ok();
             Ok(field(name, value, at_s.map_or(0, |at_s| (DRAGONFLY_EPOCH_S + at_s).saturating_mul(1000))))

@@ -164,7 +164,8 @@ impl<R: Read> File<R> {
             LIBRARY => self.libraries.push(input.string()?),
             MODULE_AUX => input.length().and_then(|_id| module_fields::skip_fields(input))?,
             AUX_FIELD => {
-                let (name, value) = (input.string()?, input.string()?);
+                let name = input.string()?;
+                let value = input.string()?;
                 // Redis 7 has renamed the field.
                 self.is_append_only |= matches!(&name[..], b"aof-preamble" | b"aof-base") && value == "1";
             }
@@ -207,7 +208,8 @@ impl<R: Read> File<R> {
             if next != AUX_FIELD {
                 return Ok(next);
             }
-            let (name, value) = (self.input.string()?, self.input.string()?);
+            let name = self.input.string()?;
+            let value = self.input.string()?;
             match (&name[..], &mut decoded.value) {
                 (stream::COUNTERS_FIELD, Value::Stream(stream)) => stream::set_counters(stream, &value)?,
                 (b"keydb-subexpire-key", _) => member = Some(value),

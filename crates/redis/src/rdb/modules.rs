@@ -90,7 +90,8 @@ fn filter(fields: &[Field]) -> Option<Value> {
     else {
         return None;
     };
-    let (mut sub_filters, mut all_bits) = (Vec::new(), Vec::new());
+    let mut sub_filters = Vec::new();
+    let mut all_bits = Vec::new();
     for fields in rest.chunks(8) {
         let (&[Integer(capacity), Double(error_rate), Integer(hashes), Double(bits_per_item)], rest) =
             fields.split_first_chunk()?
@@ -100,8 +101,9 @@ fn filter(fields: &[Field]) -> Option<Value> {
         let &[Integer(bits), Integer(bits_log2), Field::String(ref content), Integer(items)] = rest else {
             return None;
         };
-        let (bytes, hashes, bits_log2) =
-            (content.len() as u64, hashes.try_into().ok()?, bits_log2.try_into().ok()?);
+        let bytes = content.len() as u64;
+        let hashes = hashes.try_into().ok()?;
+        let bits_log2 = bits_log2.try_into().ok()?;
         sub_filters.push(SubFilter { bytes, bits, items, error_rate, bits_per_item, hashes, capacity, bits_log2 });
         all_bits.push(content.clone());
     }

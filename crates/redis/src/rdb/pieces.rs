@@ -31,7 +31,8 @@ pub fn encode_key(
         header.put_u8(OPCODE_EXPIRETIME_MS);
         header.put_u64_le(at_ms);
     }
-    let (mut header, mut chunk) = (Some(header), BytesMut::new());
+    let mut header = Some(header);
+    let mut chunk = BytesMut::new();
     let mut flush = |chunk: &mut BytesMut| {
         // A value consists of a type byte and the contents. In an RDB file, the key goes between the two.
         if let Some(mut header) = header.take() {

@@ -122,7 +122,8 @@ impl<R: Read> Reader<R> {
             Length::Encoded(ENC_INT16) => Ok(text(i16::from_le_bytes(self.array()?))),
             Length::Encoded(ENC_INT32) => Ok(text(i32::from_le_bytes(self.array()?))),
             Length::Encoded(ENC_LZF) => {
-                let (compressed_length, length) = (self.length()?, self.length()?);
+                let compressed_length = self.length()?;
+                let length = self.length()?;
                 let left = self.decompressed_bytes_left.checked_sub(length);
                 let too_large = || RdbError::Unsupported(String::from("a value of this size"));
                 self.decompressed_bytes_left = left.ok_or_else(too_large)?;

@@ -42,7 +42,8 @@ pub(super) fn read<R: Read>(input: &mut Reader<R>, rdb_type: u8) -> Result<Strea
     // The oldest encoding has no counter of added entries, so start with the stream's stored length. Use the actual number of entries
     // if it is higher, because release candidates of Redis 5 could store a wrong length.
     let mut added = input.length()?.max(entries.len() as u64);
-    let (last, mut max_deleted) = (read_id(input)?, EntryId::MIN);
+    let last = read_id(input)?;
+    let mut max_deleted = EntryId::MIN;
     if rdb_type >= TYPE_WITH_COUNTERS {
         // Skip the ID of the first entry.
         read_id(input)?;
@@ -81,14 +82,17 @@ fn decode_entries(master_id: Bytes, entries: Bytes) -> Result<Vec<Entry>, RdbErr
     let mut next = || elements.next().ok_or(CORRUPT);
     let number = |element: Bytes| integer(&element).ok_or(CORRUPT);
     // The listpack starts with its master entry: the numbers of live and deleted entries, and the shared field names.
-    let (live, deleted) = (unsigned(number(next()?)?)?, unsigned(number(next()?)?)?);
+    let live = unsigned(number(next()?)?)?;
+    let deleted = unsigned(number(next()?)?)?;
     let name_count = unsigned(number(next()?)?)?;
     let names = (0..name_count).map(|_| next()).collect::<Result<Vec<_>, _>>()?;
     // The terminator of the master entry.
     next()?;
     let mut entries = Vec::new();
     for _ in 0..live.checked_add(deleted).ok_or(CORRUPT)? {
-        let (flags, delta_ms, delta_sequence) = (number(next()?)?, number(next()?)?, number(next()?)?);
+        let flags = number(next()?)?;
+        let delta_ms = number(next()?)?;
+        let delta_sequence = number(next()?)?;
         let mut fields = Vec::new();
         if flags & SAME_NAMES != 0 {
             for name in &names {
@@ -115,7 +119,8 @@ fn unsigned(number: i64) -> Result<u64, RdbError> {
 }
 
 fn read_group<R: Read>(input: &mut Reader<R>, rdb_type: u8, entries: &[Entry]) -> Result<Group, RdbError> {
-    let (name, last) = (input.string()?, read_id(input)?);
+    let name = input.string()?;
+    let last = read_id(input)?;
     // The number of entries that the group has read. `u64::MAX` (-1 in Redis) means that it is unknown.
     let read = match rdb_type {
         TYPE_WITH_COUNTERS.. => Some(input.length()?).filter(|read| *read != u64::MAX).unwrap_or(0),

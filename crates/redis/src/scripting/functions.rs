@@ -157,7 +157,8 @@ impl Functions {
         let mut cached = self.cached.lock().await;
         if cached.valid_below <= number {
             let valid_below = self.requests.load(SeqCst);
-            let (mut attempts, mut found) = (0, Ok(None));
+            let mut attempts = 0;
+            let mut found = Ok(None);
             while attempts < ATTEMPTS_MAX && matches!(found, Ok(None)) {
                 (attempts, found) = (attempts + 1, Libraries::read(store, &cached.libraries).await);
             }
@@ -197,7 +198,8 @@ impl Functions {
 
     /// Builds the write of the marker that shows other nodes that this node has executed a command.
     fn marker_write(&self, store: &dyn KeyValue, command: &[Bytes]) -> ObjectWrite {
-        let (node, now_ms) = (Bytes::from(self.node.to_string()), store.now_ms());
+        let node = Bytes::from(self.node.to_string());
+        let now_ms = store.now_ms();
         string_write(marker_key(command), Some(node), now_ms, Some(now_ms + DUPLICATE_WINDOW_MS))
     }
 
@@ -366,7 +368,9 @@ pub(crate) fn already_exists(name: &str) -> CommandError {
 
 /// Builds the reply to FUNCTION LIST.
 fn list(libraries: &[Arc<Library>], options: &[Bytes]) -> Result<Reply, CommandError> {
-    let (mut pattern, mut with_code, mut options) = (None, false, options.iter());
+    let mut pattern = None;
+    let mut with_code = false;
+    let mut options = options.iter();
     while let Some(option) = options.next() {
         match &option.to_ascii_lowercase()[..] {
             b"withcode" if !with_code => with_code = true,

@@ -40,7 +40,8 @@ impl Scripts {
         user: Option<&User>,
         sha: &[u8],
     ) -> Result<Option<Bytes>, CommandError> {
-        let (Some(digest), tenant) = (parse_digest(sha), tenant_name(user)) else { return Ok(None) };
+        let Some(digest) = parse_digest(sha) else { return Ok(None) };
+        let tenant = tenant_name(user);
         if let Some(text) = self.cache.get(digest, &tenant, store.now_ms()) {
             return Ok(Some(text));
         }

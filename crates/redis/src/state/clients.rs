@@ -350,12 +350,15 @@ impl Client {
         let age = now_ms.saturating_sub(self.since_ms) / 1000;
         let idle = now_ms.saturating_sub(self.active_ms.load(Relaxed)) / 1000;
         let stats = &self.stats;
-        let (input, capacity) = (stats.input_bytes.load(Relaxed), stats.input_capacity_bytes.load(Relaxed));
-        let (requests, output) = (stats.request_bytes.load(Relaxed), stats.output_bytes.load(Relaxed));
+        let input = stats.input_bytes.load(Relaxed);
+        let capacity = stats.input_capacity_bytes.load(Relaxed);
+        let requests = stats.request_bytes.load(Relaxed);
+        let output = stats.output_bytes.load(Relaxed);
         let user = self.user();
         let user = user.as_ref().map_or("(none)", |user| &user.name);
         let summary = *self.summary.lock();
-        let ([channels, patterns, shard_channels], watched) = (summary.subscriptions, summary.watched);
+        let [channels, patterns, shard_channels] = summary.subscriptions;
+        let watched = summary.watched;
         let mut line = format!(
             "id={} addr={} laddr={} fd=-1 name={} age={age} idle={idle} flags={} db={} sub={channels} psub={patterns} \
              ssub={shard_channels} multi={} watch={watched} qbuf={input} qbuf-free={} argv-mem={requests} multi-mem=0 \

@@ -57,7 +57,8 @@ impl Monitors {
         if categories(spec, subcommand.map(|(_, name)| name)).contains(&"admin") {
             return;
         }
-        let (seconds, micros) = (now_ms / 1000, now_ms % 1000 * 1000);
+        let seconds = now_ms / 1000;
+        let micros = now_ms % 1000 * 1000;
         let mut line = format!("{seconds}.{micros:06} [{} {}]", database.number(), client.address());
         let mut bytes_left = SHOWN_BYTES_MAX;
         for (index, argument) in arguments.iter().enumerate() {

@@ -54,7 +54,8 @@ pub(crate) fn slot_ranges(view: &RingView, overview: &Overview) -> Vec<SlotRange
         if members.is_empty() {
             members.extend_from_slice(&placement.preference);
         }
-        let (first, last) = (partition * slots_per_partition, (partition + 1) * slots_per_partition - 1);
+        let first = partition * slots_per_partition;
+        let last = (partition + 1) * slots_per_partition - 1;
         match ranges.last_mut().filter(|range| range.members == members) {
             Some(range) => range.last = last,
             None => ranges.push(SlotRange { first, last, members }),
@@ -66,7 +67,8 @@ pub(crate) fn slot_ranges(view: &RingView, overview: &Overview) -> Vec<SlotRange
 fn slots_reply(view: &RingView, overview: &Overview) -> Reply {
     let node = |member: &Member| {
         let (host, port) = host_and_port(&member.client_address);
-        let (host, id) = (Reply::Text(host.to_owned()), Reply::Text(node_id(member.incarnation)));
+        let host = Reply::Text(host.to_owned());
+        let id = Reply::Text(node_id(member.incarnation));
         let no_metadata = Reply::Array(Vec::new());
         Reply::Array(vec![host, Reply::Integer(port.into()), id, no_metadata])
     };

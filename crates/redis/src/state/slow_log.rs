@@ -112,7 +112,8 @@ impl SlowLog {
             let mut inner = self.inner.lock();
             let id = inner.0;
             inner.0 += 1;
-            let (address, client_name) = (client.endpoints.remote, client.names.lock().name.clone());
+            let address = client.endpoints.remote;
+            let client_name = client.names.lock().name.clone();
             let command = loggable_arguments(spec, arguments);
             inner.1.push_front(Entry { id, at_ms: now_ms(), duration, command, address, client_name });
             inner.1.truncate(entries_max);

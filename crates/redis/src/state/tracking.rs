@@ -163,7 +163,8 @@ impl Tracking {
     /// wrote and that the client may have cached. Does not wait for unanswered commands, because those may block indefinitely.
     fn finish_commands(&mut self, first_unanswered: u64) -> Vec<Bytes> {
         let Some(cached) = &mut self.cached else { return Vec::new() };
-        let (TrackingOptions { mode, prefixes, .. }, mut written) = (&self.options, Vec::new());
+        let TrackingOptions { mode, prefixes, .. } = &self.options;
+        let mut written = Vec::new();
         while let Some((_, access, database, key)) =
             self.in_flight.pop_front_if(|(number, ..)| *number < first_unanswered)
         {

@@ -191,7 +191,8 @@ impl SnapshotStore {
     pub(crate) fn from_objects(objects: HashMap<Bytes, Object>, now_ms: u64) -> Self {
         // Lift the reply size limit, which a whole collection may exceed.
         let limits = Arc::new(Limits { connection_reply_bytes_max: usize::MAX, ..Limits::default() });
-        let (placeholder_actor, timestamp) = (Actor { incarnation: 0, birth: 0 }, Hlc::from_wall(now_ms));
+        let placeholder_actor = Actor { incarnation: 0, birth: 0 };
+        let timestamp = Hlc::from_wall(now_ms);
         let write_context = WriteContext { actor: placeholder_actor, timestamp, now_ms, level: DATA_LEVEL_MAX };
         let options = RunOptions { multi_slot: true, ..RunOptions::default() };
         Self::new(limits, None, &Snapshot { objects: Arc::new(objects), slot: None, write_context }, options)

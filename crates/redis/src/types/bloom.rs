@@ -81,9 +81,11 @@ impl<'a> Filter<'a> {
     pub(crate) async fn add(&mut self, items: &[Bytes]) -> Result<Vec<Result<bool, CommandError>>, CommandError> {
         let mut results = Vec::with_capacity(items.len());
         for batch in items.chunks(self.batch_items()) {
-            let (batch, last) = (Vec::from_iter(batch.iter().map(hashes_of)), self.header.sub_filters.len() - 1);
+            let batch = Vec::from_iter(batch.iter().map(hashes_of));
+            let last = self.header.sub_filters.len() - 1;
             self.prefetch(&Vec::from_iter(batch.iter().map(|&hashes| (last, hashes))), &(0..usize::MAX)).await?;
-            let (found, items_before) = (self.look_up(&batch, 0).await?, self.header.items);
+            let found = self.look_up(&batch, 0).await?;
+            let items_before = self.header.items;
             for (hashes, was_found) in batch.into_iter().zip(found) {
                 // An earlier item of the batch may have set the same bits.
                 let exists =

@@ -101,7 +101,8 @@ impl Chunks<'_> {
         }
         // A connection runs many reads concurrently, whereas all replies of a program share one limit.
         let reservation = if store.is_program() { None } else { store.reserve(range.len())? };
-        let (start, mut bytes) = (range.start, vec![0; range.len()]);
+        let start = range.start;
+        let mut bytes = vec![0; range.len()];
         let copy = |offset: usize, part: Bytes| {
             bytes[offset - start..][..part.len()].copy_from_slice(&part);
             true
@@ -117,7 +118,8 @@ impl Chunks<'_> {
             self.prefetch(&Vec::from_iter(chunk_offsets(start..end))).await?;
         }
         for offset in chunk_offsets(start..end) {
-            let (from, to) = (start.max(offset), end.min(offset + CHUNK_BYTES));
+            let from = start.max(offset);
+            let to = end.min(offset + CHUNK_BYTES);
             let stored = self.chunk(offset).await?;
             let mut chunk = vec![0; stored.len().max(to - offset)];
             chunk[..stored.len()].copy_from_slice(&stored);

@@ -165,7 +165,8 @@ impl<'a> Hash<'a> {
 
     /// Returns the earliest expiry time and, if all fields expire, the latest. Returns `None` if no field expires.
     async fn field_expiry(&mut self) -> Result<Option<FieldExpiry>, CommandError> {
-        let (fields, expiring) = (self.collection.len(), self.collection.trees()[EXPIRY_BY_TIME].len());
+        let fields = self.collection.len();
+        let expiring = self.collection.trees()[EXPIRY_BY_TIME].len();
         let Some(first) = self.collection.with_tree(EXPIRY_BY_TIME, |times| times.get(0)).await? else {
             return Ok(None);
         };
@@ -348,7 +349,9 @@ impl<'a> Hash<'a> {
 
     /// Returns all unexpired fields with their expiry times. Fails if they exceed the maximum reply size.
     pub(crate) async fn entries_with_expiry(&mut self) -> Result<Vec<EntryWithExpiry>, CommandError> {
-        let (mut all, mut bytes, mut from) = (Vec::new(), 0, 0);
+        let mut all = Vec::new();
+        let mut bytes = 0;
+        let mut from = 0;
         while let Some(batch) = self.next_entries(&mut from, BATCH_FIELDS).await? {
             bytes += batch.iter().map(|(entry, _)| entry.bytes()).sum::<usize>();
             all.extend(batch);
@@ -416,7 +419,8 @@ impl<'a> Hash<'a> {
 
     /// Returns the ranks of the expired fields in [`FIELDS`], in ascending order.
     async fn expired_ranks(&mut self) -> Result<Vec<u64>, CommandError> {
-        let (mut ranks, mut from) = (Vec::new(), 0);
+        let mut ranks = Vec::new();
+        let mut from = 0;
         while from < self.expired_count {
             let end = self.expired_count.min(from + BATCH_FIELDS);
             let batch = self.collection.first_entries(EXPIRY_BY_TIME, from..end).await?;

@@ -79,7 +79,8 @@ pub(crate) fn reserve_for_parsing(
     store: &Store<'_>,
     texts: &[Bytes],
 ) -> Result<Option<MemoryReservation>, CommandError> {
-    let (length, node_bytes) = (texts.iter().map(Bytes::len).sum::<usize>(), size_of::<Json<'_>>());
+    let length = texts.iter().map(Bytes::len).sum::<usize>();
+    let node_bytes = size_of::<Json<'_>>();
     if length * node_bytes <= UNCOUNTED_BYTES_MAX {
         return Ok(None);
     }

@@ -51,7 +51,8 @@ pub(crate) async fn push_element(
     end: End,
     element: &Bytes,
 ) -> Result<(), CommandError> {
-    let (index, entry) = (if end == End::Left { 0 } else { list.len() }, entry(element));
+    let index = if end == End::Left { 0 } else { list.len() };
+    let entry = entry(element);
     list.with_tree(ELEMENTS, |tree| tree.insert(index, &entry)).await
 }
 

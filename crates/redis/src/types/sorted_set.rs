@@ -214,7 +214,8 @@ impl<'a> SortedSet<'a> {
     /// Returns the number of members whose names sort before the name in `key`, ignoring their scores. `key` must be built with `score`.
     /// As in Redis, the result is meaningful only if the order by score is also the order by name.
     async fn count_lex_below(&mut self, key: &Bytes, score: f64) -> Result<u64, CommandError> {
-        let (mut start, mut end) = (0, self.len());
+        let mut start = 0;
+        let mut end = self.len();
         while start < end {
             let middle = u64::midpoint(start, end);
             self.trees.release_pages();
@@ -237,7 +238,8 @@ impl<'a> SortedSet<'a> {
             Bounds::Lex { min, max } => {
                 let extremes = self.members_at(&[0, self.len().saturating_sub(1)]).await?;
                 let [(_, lowest_score), .., (_, highest_score)] = extremes[..] else { return Ok(0..0) };
-                let (first, end) = (min.start_key(lowest_score), max.end_key(lowest_score));
+                let first = min.start_key(lowest_score);
+                let end = max.end_key(lowest_score);
                 // All members normally have the same score. If they do not, the tree cannot be searched by key.
                 if encode_score(lowest_score) < encode_score(highest_score) {
                     let start = self.count_lex_below(&first, lowest_score).await?;

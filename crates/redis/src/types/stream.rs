@@ -140,7 +140,8 @@ impl<'a> Stream<'a> {
 
     /// Returns the range of indexes of the entries from `first` to `last`, inclusive.
     pub(crate) async fn index_range(&mut self, first: EntryId, last: EntryId) -> Result<Range<u64>, CommandError> {
-        let (start, end) = (self.rank(first).await?, self.count_up_to(last).await?);
+        let start = self.rank(first).await?;
+        let end = self.count_up_to(last).await?;
         Ok(start..end.max(start))
     }
 
@@ -284,7 +285,8 @@ impl<'a> Stream<'a> {
         from: EntryId,
         mut visit: impl FnMut(EntryId, Pending) -> bool + Send,
     ) -> Result<(), CommandError> {
-        let (tree, key) = (pending_tree(group), key_of(from));
+        let tree = pending_tree(group);
+        let key = key_of(from);
         let (start, _) = self.collection.with_tree(tree, |pending| pending.rank(&key)).await?;
         let visit = |_, stored| decode_pending(stored).map(|(id, pending)| visit(id, pending));
         self.collection.search(tree, start..u64::MAX, Direction::Forward, visit).await
@@ -342,14 +344,15 @@ impl<'a> Stream<'a> {
         id: EntryId,
         pending: Option<&Pending>,
     ) -> Result<bool, CommandError> {
-        let (tree, key) = (pending_tree(group), key_of(id));
+        let tree = pending_tree(group);
+        let key = key_of(id);
         let before = match pending.map(|pending| encode_pending(id, pending)) {
             Some(stored) => self.collection.with_tree(tree, |pending| pending.set(&stored)).await?,
             None => self.collection.with_tree(tree, |pending| pending.take(&key)).await?,
         };
         let before = before.map(decode_pending).transpose()?.map(|(_, pending)| pending);
-        let (old_owner, new_owner) =
-            (before.map(|before| before.consumer), pending.map(|pending| &pending.consumer));
+        let old_owner = before.map(|before| before.consumer);
+        let new_owner = pending.map(|pending| &pending.consumer);
         if old_owner.as_ref() != new_owner {
             if let Some(old_owner) = &old_owner {
                 self.adjust_pending_count(group, old_owner, -1).await?;
@@ -363,8 +366,8 @@ impl<'a> Stream<'a> {
 
     /// Returns the whole stream.
     pub(crate) async fn load_value(&mut self) -> Result<value::Stream, CommandError> {
-        let (mut trees, mut head) =
-            (vec![self.collection.entries(ENTRIES, 0..u64::MAX).await?], self.head.clone());
+        let mut trees = vec![self.collection.entries(ENTRIES, 0..u64::MAX).await?];
+        let mut head = self.head.clone();
         for (index, group) in head.groups.iter_mut().enumerate() {
             trees.push(self.collection.entries(pending_tree(index), 0..u64::MAX).await?);
             group.consumers = self.consumers(index).await?;

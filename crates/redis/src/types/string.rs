@@ -227,7 +227,8 @@ impl<'a> StoredString<'a> {
             Content::Whole(bytes) => bytes.len(),
             Content::Chunked(chunks, totals) => {
                 // A chunk ends at its last set bit. With n bits at random offsets, that is after n / (n + 1) of its size.
-                let (count, ones) = (chunks.0.len(), totals.ones.iter().sum::<u64>());
+                let count = chunks.0.len();
+                let ones = totals.ones.iter().sum::<u64>();
                 (count * CHUNK_BYTES as u64 * ones / (ones + count).max(1)) as usize
             }
         }

@@ -170,7 +170,8 @@ impl Acl {
         password: &[u8],
         from: Option<SocketAddr>,
     ) -> Result<Login, LoginError> {
-        let (users, hash) = (self.users(), hash(password));
+        let users = self.users();
+        let hash = hash(password);
         let user = std::str::from_utf8(name).ok().and_then(|name| users.get(name));
         // The error to report in place of `Wrong`. For a token, `try_login` sets a more specific one.
         let mut refusal = LoginError::Wrong;

@@ -69,7 +69,8 @@ impl OperatorUsers {
             return;
         }
         loaded.last_attempt = Some((modified_at, Instant::now()));
-        let (path, shared) = (self.path.clone(), self.loaded.clone());
+        let path = self.path.clone();
+        let shared = self.loaded.clone();
         let reload = move || match load(&path) {
             Some(new) => {
                 let previous = std::mem::replace(&mut *shared.lock(), new);
@@ -121,7 +122,8 @@ fn load(path: &Path) -> Option<Loaded> {
 }
 
 fn parse(text: &str) -> Loaded {
-    let (mut operator_users, mut refused) = (Users::new(), BTreeMap::new());
+    let mut operator_users = Users::new();
+    let mut refused = BTreeMap::new();
     let tenants = parse_tenants(text);
     for line in text.lines() {
         let mut words = line.split_whitespace();
@@ -163,7 +165,8 @@ fn parse_tenants(text: &str) -> BTreeMap<&str, Arc<Tenant>> {
 /// Builds a user from ACL rules. Returns the user and the last unknown rule seen, if any. An unknown `+` rule is skipped, because it
 /// could only allow commands. Any other unknown rule may be a restriction, so parsing stops and no user is returned.
 fn parse_user<'a>(name: &str, rules: impl Iterator<Item = &'a str>) -> (Option<User>, Option<&'a str>) {
-    let (mut user, mut unknown) = (User::without_permissions(name.to_owned()), None);
+    let mut user = User::without_permissions(name.to_owned());
+    let mut unknown = None;
     for rule in rules {
         match user.apply(rule) {
             Some(()) => {}

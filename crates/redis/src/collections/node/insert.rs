@@ -33,7 +33,8 @@ impl Node {
         let children = match &mut self.items {
             Items::Inner(_, children) => children,
             Items::Leaf(entries) => {
-                let (position, item) = (clamp_index(index, entries), LeafItem::new(entry.clone()));
+                let position = clamp_index(index, entries);
+                let item = LeafItem::new(entry.clone());
                 self.bytes += item.size();
                 match entries.get_mut(position).filter(|_| mode == PutMode::Replace) {
                     Some(existing) => self.bytes -= replace(existing, item).size(),
@@ -130,7 +131,8 @@ impl Node {
         };
         let mut right = Self::new(right, self.stored.clone());
         self.bytes = self.items.sizes().iter().sum();
-        let (mut siblings, after_right) = (self.split(None, LARGE_BYTES), right.split(None, LARGE_BYTES));
+        let mut siblings = self.split(None, LARGE_BYTES);
+        let after_right = right.split(None, LARGE_BYTES);
         siblings.push(Child::new(right, separator));
         siblings.extend(after_right);
         siblings
@@ -142,7 +144,8 @@ impl Node {
         if self.bytes <= bytes_max {
             return None;
         }
-        let (sizes, half_min) = (self.items.sizes(), if self.is_leaf() { 1 } else { CHILDREN_MIN / 2 });
+        let sizes = self.items.sizes();
+        let half_min = if self.is_leaf() { 1 } else { CHILDREN_MIN / 2 };
         let mut left_bytes = 0;
         let is_in_left_half = |size: &&usize| {
             left_bytes += **size;

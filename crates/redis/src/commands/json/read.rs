@@ -31,7 +31,9 @@ fn parse_get(words: &[Bytes]) -> Result<(Layout<'_>, Vec<Path<'_>>), CommandErro
             "ERR JSON paths too long (limit {PATHS_BYTES_MAX} bytes in total)"
         )));
     }
-    let (mut layout, mut paths, mut words) = (Layout::default(), Vec::new(), words.iter());
+    let mut layout = Layout::default();
+    let mut paths = Vec::new();
+    let mut words = words.iter();
     while let Some(word) = words.next() {
         let is_last = words.len() == 0;
         let mut value = || words.next().and_then(|value| str::from_utf8(value).ok()).ok_or(CommandError::Syntax);
@@ -65,7 +67,8 @@ fn format(
         return Ok(Ok(if is_legacy { text.clone() } else { [b"[", &text[..], b"]"].concat().into() }));
     }
     document.with_root(budget, |root, budget| {
-        let (mut matches, mut seen) = (Vec::new(), HashSet::new());
+        let mut matches = Vec::new();
+        let mut seen = HashSet::new();
         for (index, path) in paths.iter().enumerate().filter(|(_, path)| seen.insert(path.text)) {
             match path.select(&root, budget)? {
                 nodes if is_legacy && nodes.is_empty() => return Ok(Err(index)),
@@ -96,9 +99,12 @@ fn format(
 
 /// `JSON.MGET key [key …] path`: reads each key independently. Keys of other types yield nil.
 pub(crate) async fn mget(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
-    let (keys, paths) = (&arguments[1..arguments.len() - 1], [path_or_root(arguments.last())?]);
+    let keys = &arguments[1..arguments.len() - 1];
+    let paths = [path_or_root(arguments.last())?];
     let bytes_max = store.limits().connection_reply_bytes_max;
-    let (mut replies, mut bytes, mut budget) = (vec![Reply::Null; keys.len()], 0, Budget::default());
+    let mut replies = vec![Reply::Null; keys.len()];
+    let mut bytes = 0;
+    let mut budget = Budget::default();
     read_each(store, keys.iter(), |index, found| {
         if let Ok(Some(document)) = Document::from_read(store, &keys[index], &found)
             && let Ok(text) = format(store, &document, &paths, Layout::default(), &mut budget)?
@@ -194,7 +200,8 @@ pub(crate) async fn objkeys(store: &Store<'_>, arguments: &[Bytes]) -> Result<Re
 pub(crate) async fn arrindex(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     check_count(arguments, 6)?;
     let document = Document::open(store, &arguments[1]).await?;
-    let (path, wanted) = (Path::parse(&arguments[2])?, Json::parse(&arguments[3])?);
+    let path = Path::parse(&arguments[2])?;
+    let wanted = Json::parse(&arguments[3])?;
     let (start, stop) = (index_or(arguments.get(4), 0)?, index_or(arguments.get(5), 0)?);
     let reply = inspect(document, &path, Unmatched::Error, Some("array"), |node, budget| {
         let Json::Array(elements) = node else { return Ok(Reply::Null) };

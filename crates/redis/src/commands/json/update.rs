@@ -63,7 +63,8 @@ pub(crate) async fn calculate(
     arguments: &[Bytes],
     operation: Arithmetic,
 ) -> Result<Reply, CommandError> {
-    let (document, path) = (open(store, arguments).await?, Path::parse(&arguments[2])?);
+    let document = open(store, arguments).await?;
+    let path = Path::parse(&arguments[2])?;
     let Json::Number(operand) = Json::parse(&arguments[3])? else {
         return Err(CommandError::Fixed("ERR bad input number"));
     };
@@ -96,7 +97,8 @@ pub(crate) async fn calculate(
 
 /// `JSON.TOGGLE key [path]`
 pub(crate) async fn toggle(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
-    let (document, path) = (open(store, arguments).await?, only_path(arguments)?);
+    let document = open(store, arguments).await?;
+    let path = only_path(arguments)?;
     let results = update(&document, &path, |node| {
         let Json::Boolean(boolean) = node else { return Ok(None) };
         *boolean = !*boolean;
@@ -108,7 +110,8 @@ pub(crate) async fn toggle(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
 /// `JSON.STRAPPEND key [path] string`
 pub(crate) async fn strappend(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     let (others, last) = arguments.split_at(arguments.len() - 1);
-    let (document, path) = (open(store, arguments).await?, only_path(others)?);
+    let document = open(store, arguments).await?;
+    let path = only_path(others)?;
     let Json::String(suffix) = Json::parse(&last[0])? else {
         return Err(CommandError::Fixed("WRONGTYPE wrong type of value - expected a JSON string"));
     };
@@ -140,8 +143,10 @@ async fn insert(
     index: Option<i64>,
     texts: &[Bytes],
 ) -> Result<Reply, CommandError> {
-    let (document, path) = (open(store, arguments).await?, Path::parse(&arguments[2])?);
-    let (bytes, mut added_bytes) = (texts.iter().map(|text| text.len() + 1).sum::<usize>(), 0);
+    let document = open(store, arguments).await?;
+    let path = Path::parse(&arguments[2])?;
+    let bytes = texts.iter().map(|text| text.len() + 1).sum::<usize>();
+    let mut added_bytes = 0;
     check_added_bytes(store, bytes)?;
     let values = texts.iter().map(|text| Json::parse(text)).collect::<Result<Vec<_>, _>>()?;
     let results = update(&document, &path, |node| {
@@ -161,7 +166,8 @@ async fn insert(
 /// `JSON.ARRPOP key [path [index]]`
 pub(crate) async fn arrpop(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     check_count(arguments, 4)?;
-    let (document, path) = (open(store, arguments).await?, path_or_root(arguments.get(2))?);
+    let document = open(store, arguments).await?;
+    let path = path_or_root(arguments.get(2))?;
     let index = index_or(arguments.get(3), -1)?;
     let results = update(&document, &path, |node| {
         let Json::Array(elements) = node else { return Ok(None) };
@@ -174,7 +180,8 @@ pub(crate) async fn arrpop(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
 
 /// `JSON.ARRTRIM key path start stop`, where `stop` is inclusive.
 pub(crate) async fn arrtrim(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
-    let (document, path) = (open(store, arguments).await?, Path::parse(&arguments[2])?);
+    let document = open(store, arguments).await?;
+    let path = Path::parse(&arguments[2])?;
     let (start, stop) = (index_or(arguments.get(3), 0)?, index_or(arguments.get(4), 0)?);
     let results = update(&document, &path, |node| {
         let Json::Array(elements) = node else { return Ok(None) };

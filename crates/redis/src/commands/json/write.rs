@@ -22,7 +22,9 @@ enum Mode {
 
 /// `JSON.SET key path value [NX | XX] [FPHA BF16 | FP16 | FP32 | FP64]`
 pub(crate) async fn set(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
-    let (mut mode, mut precision, mut options) = (Mode::Set, None, arguments[4..].iter());
+    let mut mode = Mode::Set;
+    let mut precision = None;
+    let mut options = arguments[4..].iter();
     while let Some(option) = options.next() {
         match option.to_ascii_lowercase().as_slice() {
             b"nx" if mode == Mode::Set => mode = Mode::SetIfAbsent,
@@ -43,7 +45,8 @@ pub(crate) async fn mset(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply
     let (triples, []) = arguments[1..].as_chunks::<3>() else {
         return Err(CommandError::Arity(String::from("json.mset")));
     };
-    let (mut originals, mut are_all_written) = (Vec::with_capacity(triples.len()), true);
+    let mut originals = Vec::with_capacity(triples.len());
+    let mut are_all_written = true;
     for [key, ..] in triples {
         originals.push(Document::open(store, key).await?);
     }
@@ -58,7 +61,8 @@ pub(crate) async fn mset(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply
 }
 
 fn has_match(document: Option<Document<'_>>, path: &Bytes) -> Result<bool, CommandError> {
-    let (Some(document), path) = (document, Path::parse(path)?) else { return Ok(false) };
+    let path = Path::parse(path)?;
+    let Some(document) = document else { return Ok(false) };
     document.with_root(&mut Budget::default(), |root, budget| Ok(!path.locate(&root, budget)?.is_empty()))
 }
 
@@ -81,7 +85,8 @@ async fn put(
     precision: Option<Precision>,
 ) -> Result<bool, CommandError> {
     let document = Document::open(store, key).await?;
-    let (path, mut value) = (Path::parse(path)?, Json::parse(text)?);
+    let path = Path::parse(path)?;
+    let mut value = Json::parse(text)?;
     if let Some(precision) = precision {
         let mut budget = Budget::default();
         let result = precision.apply(&mut value, &mut budget);
@@ -145,7 +150,8 @@ fn add_member<'a>(
 
 /// `JSON.DEL key [path]` and `JSON.FORGET`. Removing the last child of the root deletes the key.
 pub(crate) async fn delete(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
-    let (key, path) = (&arguments[1], only_path(arguments)?);
+    let key = &arguments[1];
+    let path = only_path(arguments)?;
     let Some(document) = Document::open(store, key).await? else { return Ok(Reply::Integer(0)) };
     if path.is_root() {
         store.delete(key.clone()).await?;

@@ -64,7 +64,8 @@ async fn run_batches(
     first: usize,
     mut on_reply: impl FnMut(&[u8]),
 ) -> Result<(), CommandError> {
-    let ((prefix, mut items), mut batch_items) = (command.arguments.split_at(first), BATCH_ITEMS_MAX);
+    let (prefix, mut items) = command.arguments.split_at(first);
+    let mut batch_items = BATCH_ITEMS_MAX;
     while !items.is_empty() {
         let (batch, rest) = items.split_at(batch_items.min(items.len()));
         match run_with(server, command, [prefix, batch].concat()).await {
@@ -97,7 +98,8 @@ async fn merge(server: &Server, command: &Command) -> Result<Reply, CommandError
 
 /// `BF.LOADCHUNK key iterator data`: loads the data in parts. The iterator is 1 plus the offset of the end of the data.
 async fn load_chunk(server: &Server, command: &Command) -> Result<Reply, CommandError> {
-    let (arguments, mut data) = (&command.arguments, command.arguments[3].clone());
+    let arguments = &command.arguments;
+    let mut data = command.arguments[3].clone();
     let iterator = integer(&arguments[2]).and_then(|iterator| usize::try_from(iterator).ok());
     let Some(mut iterator) = iterator.filter(|&iterator| iterator > data.len() && data.len() > DUMP_BYTES_MAX)
     else {

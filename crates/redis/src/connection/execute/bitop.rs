@@ -25,7 +25,8 @@ const MEMORY_BYTES_MAX: usize = SLOT_WRITTEN_BYTES_MAX + 4 * WINDOW_BYTES;
 
 /// Executes a `BITOP` outside `MULTI`, as one transaction if its sources are small enough.
 pub(super) async fn run(server: &Server, command: &Command) -> Result<Reply, CommandError> {
-    let (store, destination) = (Store::new(&*server.store, command.scope), &command.arguments[2]);
+    let store = Store::new(&*server.store, command.scope);
+    let destination = &command.arguments[2];
     let sources = &command.arguments[3..];
     let is_refused =
         server.refuses_cross_slot() && !are_in_same_slot(&command.declared_stored_keys().unwrap_or_default());
@@ -42,7 +43,8 @@ pub(super) async fn run(server: &Server, command: &Command) -> Result<Reply, Com
         false => None,
     };
     let result = compute(server, command).await?;
-    let (length, mut writes) = (result.length, to_writes(server, command, result));
+    let length = result.length;
+    let mut writes = to_writes(server, command, result);
     if !run_atomically(server, &mut writes, watch.iter().map(|watch| watch.state.clone()).collect()).await? {
         return Err(CommandError::Contended);
     }
@@ -51,7 +53,8 @@ pub(super) async fn run(server: &Server, command: &Command) -> Result<Reply, Com
 
 /// Whether the sources exceed [`READ_SET_BYTES_MAX`]. Errors are left to the transaction to report.
 async fn are_too_large(store: &Store<'_>, sources: &[Bytes]) -> bool {
-    let (mut keys, mut bytes) = (Vec::from_iter(sources), 0);
+    let mut keys = Vec::from_iter(sources);
+    let mut bytes = 0;
     keys.sort_unstable();
     keys.dedup();
     let _ = read_each(store, keys.iter().copied(), |index, found| {
@@ -66,10 +69,12 @@ async fn are_too_large(store: &Store<'_>, sources: &[Bytes]) -> bool {
 /// Returns the result of the operation.
 async fn compute(server: &Server, command: &Command) -> Result<Bitmap, CommandError> {
     let _reservation = reserve_memory(server).await?;
-    let (sources, mut result) = (&command.arguments[3..], Bitmap::default());
+    let sources = &command.arguments[3..];
+    let mut result = Bitmap::default();
     let mut has_ended = vec![false; sources.len()];
     while has_ended.contains(&false) {
-        let (mut accumulator, start) = (Accumulator::new(&command.arguments)?, result.length);
+        let mut accumulator = Accumulator::new(&command.arguments)?;
+        let start = result.length;
         for (key, has_ended) in sources.iter().zip(&mut has_ended) {
             let operand = match has_ended {
                 true => Bitmap::default(),
@@ -114,7 +119,8 @@ async fn read_window(
 
 /// Returns the commands that overwrite the destination with the result. Nodes of earlier versions can execute them too.
 fn to_writes(server: &Server, command: &Command, result: Bitmap) -> Vec<Command> {
-    let (key, bytes_max) = (&command.arguments[2], server.store.limits().value_bytes_max);
+    let key = &command.arguments[2];
+    let bytes_max = server.store.limits().value_bytes_max;
     if result.length == 0 {
         return vec![part(command, Id::Del, [key.clone()])];
     } else if result.length <= bytes_max {

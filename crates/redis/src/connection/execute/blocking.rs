@@ -47,7 +47,8 @@ const ANY_KIND: Option<Kind> = None;
 /// Executes a blocking command as soon as data is available, or returns a null reply when it times out.
 pub(super) async fn wait(server: &Server, client: &Client, command: &mut Command) -> Result<Reply, CommandError> {
     let Command { spec, arguments, scope, .. } = &*command;
-    let (spec, scope) = (*spec, *scope);
+    let spec = *spec;
+    let scope = *scope;
     if matches!(spec.id, Id::Xread | Id::Xreadgroup) {
         return wait_for_entries(server, client, command).await;
     }
@@ -161,7 +162,8 @@ fn check_options(spec: &Spec, arguments: &[Bytes]) -> Result<(), CommandError> {
 /// Executes `XREAD` and `XREADGROUP`. Without `BLOCK`, the command does not wait.
 async fn wait_for_entries(server: &Server, client: &Client, command: &mut Command) -> Result<Reply, CommandError> {
     check_level(&*server.store, command.spec, &command.arguments)?;
-    let (in_group, scope) = (command.spec.id == Id::Xreadgroup, command.scope);
+    let in_group = command.spec.id == Id::Xreadgroup;
+    let scope = command.scope;
     let timeout = streams::parse_read(&command.arguments, command.spec.id)?.timeout;
     if !in_group {
         let store = Store::new(&*server.store, scope);
@@ -270,7 +272,8 @@ struct PollSchedule<'a> {
 
 impl<'a> PollSchedule<'a> {
     fn new(timeout: Duration, membership: QueueMembership<'a>) -> Self {
-        let (started, interval) = (Instant::now(), POLL_INTERVAL_MIN);
+        let started = Instant::now();
+        let interval = POLL_INTERVAL_MIN;
         Self { started, timeout, interval, polls: 0, membership, is_woken: false, unblocked: None }
     }
 

@@ -33,7 +33,8 @@ pub(super) async fn execute_if_short(
 ) -> Option<Result<Reply, CommandError>> {
     // Reads of strings do little work on the data that they have fetched.
     let may_restart = spec.access == Access::Read && !matches!(spec.group, "string" | "bitmap");
-    let (mut spent, steps_left) = (Duration::ZERO, AtomicIsize::new(SHORT_STEPS_MAX));
+    let mut spent = Duration::ZERO;
+    let steps_left = AtomicIsize::new(SHORT_STEPS_MAX);
     let store = Store { steps_left: may_restart.then_some(&steps_left), ..store };
     let mut execution = pin!(dispatch::execute(&store, spec, arguments));
     poll_fn(|cx| {
@@ -48,9 +49,13 @@ pub(super) async fn execute_if_short(
 /// Executes a read on another thread. Dropping the future stops the read when it next waits.
 pub(super) async fn run(server: &Server, command: &Command) -> Result<Reply, CommandError> {
     let permit = server.long_read_permits.clone().acquire_owned().await;
-    let (store, memory, runtime) = (server.store.clone(), server.memory.clone(), Handle::current());
-    let (spec, arguments, scope, user) =
-        (command.spec, command.arguments.clone(), command.scope, command.user.clone());
+    let store = server.store.clone();
+    let memory = server.memory.clone();
+    let runtime = Handle::current();
+    let spec = command.spec;
+    let arguments = command.arguments.clone();
+    let scope = command.scope;
+    let user = command.user.clone();
     let dropped = CancellationToken::new();
     let _guard = dropped.clone().drop_guard();
     let thread = tokio::task::spawn_blocking(move || {

@@ -266,7 +266,8 @@ async fn run_program(
             // No key is known, so there is no leader to ask. Run the program locally on an empty snapshot: it either finishes
             // without keys, or reports the keys that it needs.
             let now_ms = server.store.now_ms();
-            let (timestamp, level) = (Hlc::from_wall(now_ms), server.store.level());
+            let timestamp = Hlc::from_wall(now_ms);
+            let level = server.store.level();
             let write_context = WriteContext { actor: placeholder_actor(), timestamp, now_ms, level };
             let objects = Arc::new(HashMap::<Bytes, Object>::new());
             let snapshot = Snapshot { objects, slot: None, write_context };

@@ -44,7 +44,8 @@ const PART_COMMANDS_MAX: usize = 256;
 /// `WATCH key [key …]`: records the state of each key that is not watched yet.
 pub(super) async fn watch(server: &Server, command: &Command) -> Result<Reply, CommandError> {
     let Some(Transaction { watched, .. }) = command.transaction.as_deref() else { return Ok(Reply::OK) };
-    let (store, database) = (&*server.store, command.scope.database);
+    let store = &*server.store;
+    let database = command.scope.database;
     let read =
         |key: Bytes| async move { watch_key(store, database.stored_key(&key)).await.map(|watch| (key, watch)) };
     let mut keys = command.arguments[1..].to_vec();
@@ -67,7 +68,9 @@ pub(super) async fn watch_key(store: &dyn KeyValue, key: Bytes) -> Result<Watch,
 /// Reads the state of a key from a majority, as a transaction does. Claims the key if its plain writes could bypass the slot's leader,
 /// and so overtake an `EXEC` that has already checked it.
 async fn read_watched(store: &dyn KeyValue, key: Bytes) -> Result<WatchedKey, CommandError> {
-    let (object, now_ms, level) = (read_majority(store, &key).await?, store.now_ms(), store.level());
+    let object = read_majority(store, &key).await?;
+    let now_ms = store.now_ms();
+    let level = store.level();
     let unclaimed = WatchedKey::of(key.clone(), &object, now_ms, level);
     if level < DATA_LEVEL_CLAIMS || !object.needs_claim(now_ms) || store.policy().read_only {
         return Ok(unclaimed);
@@ -258,7 +261,8 @@ fn count_operations<'a>(commands: impl IntoIterator<Item = &'a Command>) -> usiz
 /// all later commands.
 async fn run_in_parts(server: &Server, mut commands: &mut [Command]) {
     let bytes_max = server.store.limits().connection_reply_bytes_max;
-    let (mut part_size, mut reply_bytes) = (commands.len().div_ceil(2), 0);
+    let mut part_size = commands.len().div_ceil(2);
+    let mut reply_bytes = 0;
     while !commands.is_empty() {
         part_size = part_size.min(PART_COMMANDS_MAX).min(commands.len());
         let result = match &mut commands[..part_size] {
@@ -328,7 +332,9 @@ async fn execute_groups(
     mut watched: Vec<WatchedKey>,
     reordered_count: usize,
 ) -> Result<bool, CommandError> {
-    let (mut position, mut has_written, may_divide) = (0, false, watched.is_empty());
+    let mut position = 0;
+    let mut has_written = false;
+    let may_divide = watched.is_empty();
     for group in
         commands.chunk_by_mut(|previous, next| previous.slot().is_some() && previous.slot() == next.slot())
     {

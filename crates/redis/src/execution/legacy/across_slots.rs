@@ -136,16 +136,20 @@ impl CrossSlotExecutor {
         mode: RunMode,
     ) -> Result<RunOutcome, CommandError> {
         let program = program.encode();
-        let (mut read_set, mut keys_to_read, mut read_passes) = (Arc::new(ObjectMap::new()), keys, 1);
+        let mut read_set = Arc::new(ObjectMap::new());
+        let mut keys_to_read = keys;
+        let mut read_passes = 1;
         let since_ms = self.store.now_ms();
         let contended = if mode == RunMode::Store { self.contended_slots(&keys_to_read) } else { BTreeSet::new() };
         let mut locks = self.acquire_locks(contended, since_ms).await;
         let request_timeout = self.store.limits().request_timeout;
-        let (mut attempts, mut deadline) = (0, Instant::now() + request_timeout);
+        let mut attempts = 0;
+        let mut deadline = Instant::now() + request_timeout;
         // Freeze the time once the program has its locks. A retry then produces the same writes if it reads the same values.
         let mut now_ms = self.store.now_ms();
         // `actor`, the writer's ID in version vectors, is only a placeholder: each slot's transaction writes with its own actor.
-        let (actor, level) = (placeholder_actor(), self.store.level());
+        let actor = placeholder_actor();
+        let level = self.store.level();
         let mut progress = Progress { now_ms, consistency, slots: BTreeMap::new(), timestamps: HashMap::new() };
         while attempts < ATTEMPTS_MAX {
             // The previous run's `snapshot` has been dropped, so `make_mut` does not copy the map.
@@ -222,8 +226,8 @@ impl CrossSlotExecutor {
 
     /// Waits for the lock of each of these slots. The program with the earliest start time, `since_ms`, goes first.
     async fn acquire_locks(&self, slots: BTreeSet<u16>, since_ms: u64) -> SlotLocks {
-        let (mut locks, deadline) =
-            (SlotLocks { store: self.store.clone(), positions: Vec::new() }, Instant::now() + LOCK_TIMEOUT);
+        let mut locks = SlotLocks { store: self.store.clone(), positions: Vec::new() };
+        let deadline = Instant::now() + LOCK_TIMEOUT;
         for slot in slots {
             let awaited = [AwaitedKey::slot_lock(slot)];
             let position = WaitPosition { since_ms, number: self.store.unique_number() };
@@ -262,7 +266,8 @@ impl CrossSlotExecutor {
             Ok::<_, RequestError>((key, object))
         };
         let mut reads = stream::iter(keys).map(read).buffer_unordered(READS_MAX);
-        let (mut found, mut bytes) = (Vec::new(), 0);
+        let mut found = Vec::new();
+        let mut bytes = 0;
         while let Some((key, object)) = reads.try_next().await? {
             bytes += object.encoded_len();
             found.push((key, object));

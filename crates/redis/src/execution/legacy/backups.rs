@@ -110,8 +110,8 @@ impl BackupRegistry {
             if after == before {
                 return Ok(after);
             }
-            let (bytes, condition) =
-                (Some(after.encode_to_vec().into()), stored.map_or(Condition::Absent, Condition::Equal));
+            let bytes = Some(after.encode_to_vec().into());
+            let condition = stored.map_or(Condition::Absent, Condition::Equal);
             // The registry never expires, and its previous value need not be returned.
             let replace = Change::Replace { bytes, expiry: Expiry::At(None), only: condition, read: false };
             // `done` is false if the condition failed, because the registry has changed since it was read.

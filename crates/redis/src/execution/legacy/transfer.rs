@@ -89,7 +89,9 @@ impl Origin {
             _ => Part::Last,
         };
         // Copy the key, because the intent is a slice of a larger buffer.
-        let (source, id, started_ms) = (Bytes::copy_from_slice(&moved.source()), transfer.id, transfer.started_ms);
+        let source = Bytes::copy_from_slice(&moved.source());
+        let id = transfer.id;
+        let started_ms = transfer.started_ms;
         Some((transfer.stored_key(&source, HiddenKey::Content), Self { source, part, id, started_ms }))
     }
 }
@@ -114,7 +116,8 @@ impl Transfer {
 
     pub(super) fn parse_command(&self) -> Result<MoveCommand<'_>, CommandError> {
         let command = self.command.as_ref().ok_or(UNREADABLE)?;
-        let (arguments, spec) = (&command.arguments[..], lookup_command(&command.arguments)?);
+        let arguments = &command.arguments[..];
+        let spec = lookup_command(&command.arguments)?;
         let database = Database::from_number(command.database).ok_or(UNREADABLE)?;
         let to = match spec.id {
             Id::Move => (parse_database(&arguments[2])?, &arguments[1]),
@@ -200,8 +203,8 @@ impl MoveCommand<'_> {
 /// Executes one step of a transfer against the transaction's snapshot.
 pub(in crate::execution) fn run(store: &SnapshotStore, transfer: &Transfer) -> Result<Reply, CommandError> {
     let moved = transfer.parse_command()?;
-    let (source, target) = (Store::for_database(store, moved.from.0), Store::for_database(store, moved.to.0));
-    let (source, target) = ((&source, moved.from.1), (&target, moved.to.1));
+    let source = (&Store::for_database(store, moved.from.0), moved.from.1);
+    let target = (&Store::for_database(store, moved.to.0), moved.to.1);
     let hidden = Store::for_database(store, Database::TRANSFERS);
     let [intent, content] =
         [HiddenKey::Intent, HiddenKey::Content].map(|kind| transfer.hidden_name(&moved.source(), kind));

@@ -327,7 +327,8 @@ impl Writer {
         if table.metatable().map(|metatable| metatable.get(ARRAY_MARK)).transpose()? == Some(true) {
             return Ok(Some(table.raw_len()));
         }
-        let (mut length, mut items) = (0, 0);
+        let mut length = 0;
+        let mut items = 0;
         for pair in table.pairs::<Value, Value>() {
             match pair?.0 {
                 Value::Integer(index) if index > 0 => {

@@ -21,7 +21,8 @@ pub(super) fn library(lua: &Lua) -> mlua::Result<Table> {
     };
     library.set("pack", super::function(lua, pack)?)?;
     let unpack = |lua: &Lua, text: LuaString| {
-        let (count, from) = (usize::MAX, 0);
+        let count = usize::MAX;
+        let from = 0;
         let (_, values) = unpack_values(lua, &text.as_bytes(), count, from)?;
         Ok(values)
     };
@@ -85,7 +86,8 @@ fn write(value: &Value, packed: &mut Vec<u8>, depth: usize) -> mlua::Result<()> 
 fn write_table(table: &Table, packed: &mut Vec<u8>, depth: usize) -> mlua::Result<()> {
     // Iterate instead of collecting: a table may have more pairs than fit on Lua's stack.
     let pairs = || table.pairs::<Value, Value>();
-    let (count, length) = (pairs().count(), table.raw_len());
+    let count = pairs().count();
+    let length = table.raw_len();
     // A table whose length equals its number of pairs is encoded as an array. Any other table is encoded as a map.
     if length == count {
         write_header(length, packed, (0x90, 16), [None, Some(0xdc), Some(0xdd)]);

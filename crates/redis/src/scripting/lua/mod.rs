@@ -198,7 +198,9 @@ pub(crate) fn discover_functions(code: &Bytes) -> Result<Reply, CommandError> {
     let state = ScriptState { interrupt_at, ..ScriptState::new(empty_snapshot(), Scope::default()) };
     let arguments = std::slice::from_ref(code);
     // With an empty SHA-1, error messages name no script and no line.
-    let (sha, last_line, keys) = ("", 0, &[]);
+    let sha = "";
+    let last_line = 0;
+    let keys = &[];
     let (outcome, _) = with_interpreter(|interpreter| {
         interpreter.call(state, interpreter.discovery_script.clone(), (sha, last_line), keys, arguments)
     });

@@ -143,7 +143,8 @@ fn redis_call(
         Err(error) if state.store.writing_commands() > state.earlier_writes => error.without_promise().into(),
         Err(error) => error.into(),
     };
-    let (failed, protocol) = (reply.is_error(), state.scope.protocol);
+    let failed = reply.is_error();
+    let protocol = state.scope.protocol;
     drop(state);
     Ok((values::from_reply(lua, reply, protocol)?, failed))
 }

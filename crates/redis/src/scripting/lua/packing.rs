@@ -47,7 +47,8 @@ impl Options {
 fn parse_format(format: &[u8]) -> mlua::Result<Vec<(Field, Options)>> {
     // Limit the memory that the parsed fields can use.
     super::check_output_size(format.len().saturating_mul(size_of::<(Field, Options)>()))?;
-    let (mut fields, mut rest) = (Vec::new(), format);
+    let mut fields = Vec::new();
+    let mut rest = format;
     let mut options = Options { big_endian: false, alignment: 1 };
     // Consumes the digits at the start of `rest`. Returns `default` if they do not form a number.
     let take_number = |rest: &mut &[u8], default: usize| {
@@ -129,7 +130,8 @@ fn packed_size(format: &LuaString) -> mlua::Result<usize> {
 }
 
 fn pack(lua: &Lua, format: &LuaString, values: MultiValue) -> mlua::Result<LuaString> {
-    let (mut packed, mut values) = (Vec::new(), values.into_iter());
+    let mut packed = Vec::new();
+    let mut values = values.into_iter();
     for (field, options) in parse_format(&format.as_bytes())? {
         if field == Field::Padding {
             packed.push(0);

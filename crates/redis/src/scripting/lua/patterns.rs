@@ -109,7 +109,9 @@ fn search(
 
 /// Expands a replacement string of `gsub`: `%0` becomes the `whole` match, and `%1` to `%9` become the captures.
 fn expand(lua: &Lua, (text, whole, captures): (LuaString, LuaString, MultiValue)) -> mlua::Result<MultiValue> {
-    let (text, mut expanded, mut at) = (text.as_bytes(), Vec::new(), 0);
+    let text = text.as_bytes();
+    let mut expanded = Vec::new();
+    let mut at = 0;
     while let Some(&byte) = text.get(at) {
         at += 1;
         super::check_output_size(expanded.len())?;
@@ -253,7 +255,8 @@ impl<'a> Matcher<'a> {
                         return Err(Failure::Pattern("missing '[' after '%f' in pattern"));
                     }
                     let end = self.class_end(at)?;
-                    let (before, here) = (from.checked_sub(1).map(|at| self.subject[at]), self.subject.get(from));
+                    let before = from.checked_sub(1).map(|at| self.subject[at]);
+                    let here = self.subject.get(from);
                     let class = &self.pattern[at..end];
                     if is_in_class(before.unwrap_or(0), class) || !is_in_class(here.copied().unwrap_or(0), class) {
                         return Ok(None);

@@ -23,7 +23,8 @@ pub(super) fn to_arguments(
         let message = "ERR Please specify at least one argument for this redis lib call";
         return Ok(Err(CommandError::Fixed(message)));
     }
-    let (mut arguments, mut bytes) = (Vec::with_capacity(values.len()), 0);
+    let mut arguments = Vec::with_capacity(values.len());
+    let mut bytes = 0;
     for value in values {
         let argument = match value? {
             Value::String(text) => Bytes::copy_from_slice(&text.as_bytes()),

@@ -54,7 +54,8 @@ impl State {
     /// Records that an event of this key is dropped. The markers are the last events, and there is one for each database.
     fn lose_event(&mut self, key: Bytes) {
         let markers = self.effects.events.iter().rev().map(KeyEvent::lost_databases).take_while(|lost| *lost != 0);
-        let (known, marker) = (markers.fold(0, |all, lost| all | lost), KeyEvent::lost(key));
+        let known = markers.fold(0, |all, lost| all | lost);
+        let marker = KeyEvent::lost(key);
         self.effects.events.extend((marker.lost_databases() & !known != 0).then_some(marker));
     }
 

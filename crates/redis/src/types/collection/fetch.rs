@@ -114,10 +114,13 @@ impl Collection<'_> {
         let large_pages_max = if self.store.inner.cluster().is_some() { BATCH_PAGES_MAX } else { 1 };
         let nearest = Consistency { read: Some(1), ..Consistency::default() };
         for consistency in [nearest, Consistency { strict: true, ..Consistency::default() }] {
-            let (mut not_found, mut remaining, mut large_pages) = (Vec::new(), &pages[..], LARGE_PAGES_INITIAL);
+            let mut not_found = Vec::new();
+            let mut remaining = &pages[..];
+            let mut large_pages = LARGE_PAGES_INITIAL;
             while !remaining.is_empty() {
                 large_pages = large_pages.clamp(1, large_pages_max);
-                let (batch, bytes_before) = (take_batch(&mut remaining, large_pages), self.read_bytes);
+                let batch = take_batch(&mut remaining, large_pages);
+                let bytes_before = self.read_bytes;
                 let keys = batch.iter().map(|page| self.page_key(page.number)).collect();
                 let objects = self.store.get_all(keys, consistency).await;
                 for (&page, object) in batch.iter().zip(objects) {

@@ -92,7 +92,8 @@ impl Collection<'_> {
 
     /// Writes the dirty pages and deletes the unused ones.
     async fn save_pages(&mut self, is_deleted: bool) -> Result<(), CommandError> {
-        let (first_new, mut written) = (self.head.next_number, Vec::new());
+        let first_new = self.head.next_number;
+        let mut written = Vec::new();
         let mut unused = std::mem::take(&mut self.unused_pages);
         let mut next_number = first_new.max(PageKey::number_min(self.store.scope.database));
         for tree in &mut self.trees {

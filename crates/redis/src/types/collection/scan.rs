@@ -29,15 +29,17 @@ impl Collection<'_> {
         }
         let first = first_key_at_cursor(cursor);
         let (start, _) = self.with_tree(tree, |tree| tree.rank(&first)).await?;
-        let (mut entries, mut bytes, mut next) = (Vec::<Entry>::new(), 0, 0);
+        let mut entries = Vec::<Entry>::new();
+        let mut bytes = 0;
+        let mut next = 0;
         while next == 0
             && let from = start + entries.len() as u64
             && from < self.trees[tree].len()
         {
             // Read one extra entry to obtain the next cursor. Entries with the same hash are returned together.
             let add = |_, entry: Entry| {
-                let (is_full, cursor) =
-                    (entries.len() as u64 >= count || bytes >= STEP_BYTES, cursor_of(&entry.key));
+                let is_full = entries.len() as u64 >= count || bytes >= STEP_BYTES;
+                let cursor = cursor_of(&entry.key);
                 if is_full && entries.last().is_some_and(|last| cursor_of(&last.key) < cursor) {
                     next = cursor;
                     return Ok(false);

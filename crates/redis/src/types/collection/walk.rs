@@ -108,7 +108,8 @@ impl Collection<'_> {
         purpose: Purpose,
         mut visit: impl FnMut(u64, Entry) -> Result<bool, CommandError> + Send,
     ) -> Result<(), CommandError> {
-        let (length, mut batch_size) = (self.trees[tree].len(), BATCH_ENTRIES);
+        let length = self.trees[tree].len();
+        let mut batch_size = BATCH_ENTRIES;
         let bytes_max = if purpose == Purpose::Search { STEP_BYTES } else { self.read_bytes_max() };
         remaining.iter_mut().for_each(|range| range.end = range.end.min(length));
         remaining.reverse();
@@ -147,7 +148,8 @@ impl Collection<'_> {
     /// Returns the entries in a range of indexes. Fails if they exceed the maximum reply size.
     pub(crate) async fn entries(&mut self, tree: usize, range: Range<u64>) -> Result<Vec<Entry>, CommandError> {
         let bytes_max = self.store.limits().connection_reply_bytes_max;
-        let (mut entries, mut bytes) = (Vec::new(), 0);
+        let mut entries = Vec::new();
+        let mut bytes = 0;
         let add = |_, entry: Entry| {
             bytes += entry.bytes();
             entries.push(entry);
@@ -163,7 +165,8 @@ impl Collection<'_> {
         tree: usize,
         range: Range<u64>,
     ) -> Result<Vec<Entry>, CommandError> {
-        let (mut entries, mut bytes) = (Vec::new(), 0);
+        let mut entries = Vec::new();
+        let mut bytes = 0;
         let add = |_, entry: Entry| {
             bytes += entry.bytes() + size_of::<Entry>();
             entries.extend((bytes <= STEP_BYTES || entries.is_empty()).then_some(entry));

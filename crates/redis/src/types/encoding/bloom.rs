@@ -49,7 +49,8 @@ impl SubFilter {
     fn new(capacity: u64, error_rate: f64) -> Self {
         let bits_per_item = -error_rate.ln() / LN_2_SQUARED;
         let bytes = ((capacity as f64 * bits_per_item) as u64).max(1).div_ceil(64) * 8;
-        let (bits, hashes) = (bytes.saturating_mul(8), (LN_2 * bits_per_item).ceil() as u32);
+        let bits = bytes.saturating_mul(8);
+        let hashes = (LN_2 * bits_per_item).ceil() as u32;
         Self { bytes, bits, items: 0, error_rate, bits_per_item, hashes, capacity, bits_log2: 0 }
     }
 
@@ -69,8 +70,8 @@ impl Header {
     pub(crate) fn new(capacity: u64, error_rate: f64, expansion: u32) -> Option<Self> {
         // The error rates of all sub-filters add up to at most twice that of the first.
         let (flag, error_rate) = if expansion == 0 { (NON_SCALING, error_rate) } else { (0, error_rate / 2.0) };
-        let (options, sub_filters) =
-            (UNROUNDED_SIZES | HASHES_OF_64_BITS | flag, vec![SubFilter::new(capacity, error_rate)]);
+        let options = UNROUNDED_SIZES | HASHES_OF_64_BITS | flag;
+        let sub_filters = vec![SubFilter::new(capacity, error_rate)];
         Self { items: 0, options, expansion: expansion.max(1), sub_filters }.validated()
     }
 
@@ -89,7 +90,8 @@ impl Header {
 
     /// Returns the header with one more sub-filter, or `None` if that exceeds a limit.
     pub(crate) fn scaled(&self) -> Option<Self> {
-        let (last, mut scaled) = (self.sub_filters.last()?, self.clone());
+        let last = self.sub_filters.last()?;
+        let mut scaled = self.clone();
         scaled
             .sub_filters
             .push(SubFilter::new(last.capacity.checked_mul(self.expansion.into())?, last.error_rate / 2.0));
@@ -112,7 +114,8 @@ impl Header {
         sub_filter: usize,
         [first, step]: [u64; 2],
     ) -> impl Iterator<Item = (usize, u8)> + use<> {
-        let (start, SubFilter { bits, hashes, .. }) = (self.offset_of(sub_filter), self.sub_filters[sub_filter]);
+        let start = self.offset_of(sub_filter);
+        let SubFilter { bits, hashes, .. } = self.sub_filters[sub_filter];
         (0..u64::from(hashes)).map(move |index| {
             let bit = first.wrapping_add(index.wrapping_mul(step)) % bits;
             (start + (bit / 8) as usize, 1 << (bit % 8))
@@ -139,8 +142,10 @@ impl Header {
 
     /// Decodes and validates a header.
     pub(crate) fn decode(mut input: &[u8]) -> Option<Self> {
-        let (items, count) = (input.try_get_u64_le().ok()?, input.try_get_u32_le().ok()?);
-        let (options, expansion) = (input.try_get_u32_le().ok()?, input.try_get_u32_le().ok()?);
+        let items = input.try_get_u64_le().ok()?;
+        let count = input.try_get_u32_le().ok()?;
+        let options = input.try_get_u32_le().ok()?;
+        let expansion = input.try_get_u32_le().ok()?;
         let sub_filter = |_| {
             Some(SubFilter {
                 bytes: input.try_get_u64_le().ok()?,

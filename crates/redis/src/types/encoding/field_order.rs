@@ -25,7 +25,8 @@ impl FieldOrder {
     /// Builds the order from `added`, which yields the key by which each field is sorted, oldest field first. A repeated field keeps
     /// its first position.
     pub(crate) fn from_insertions<'k>(added: impl Iterator<Item = &'k Bytes>) -> Self {
-        let (mut order, mut sorted) = (Self(Some(Vec::new())), Vec::new());
+        let mut order = Self(Some(Vec::new()));
+        let mut sorted = Vec::new();
         for key in added {
             if let Err(rank) = sorted.binary_search(&key) {
                 sorted.insert(rank, key);

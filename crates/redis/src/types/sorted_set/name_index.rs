@@ -113,7 +113,8 @@ impl SortedSet<'_> {
         };
         self.trees.search(BY_SCORE, ALL_RANKS, Direction::Forward, visit).await?;
         remaining.sort_unstable();
-        let (mut ranks, mut bytes) = (Vec::new(), 0);
+        let mut ranks = Vec::new();
+        let mut bytes = 0;
         for group in remaining.chunk_by(|left, right| left.0 == right.0) {
             if bytes >= STEP_BYTES {
                 return Ok((self.members_at(&ranks).await?, group[0].0));
@@ -174,7 +175,8 @@ impl SortedSet<'_> {
         if !self.trees.has_unfinished_tree {
             self.trees.add_tree(Vec::new());
         }
-        let (first, mut bytes) = (self.indexed_count(), self.trees.unsaved_bytes());
+        let first = self.indexed_count();
+        let mut bytes = self.trees.unsaved_bytes();
         let own_bytes = bytes - self.trees.store.inner.written_bytes();
         let step_bytes = (bytes + own_bytes + own_bytes / 4).clamp(STEP_WRITTEN_BYTES, SLOT_WRITTEN_BYTES_MAX);
         for rank in first..self.len().min(first + STEP_MEMBERS_MAX + self.inserted) {

@@ -91,7 +91,8 @@ impl Stream<'_> {
         id: EntryId,
     ) -> Result<Option<EntryId>, CommandError> {
         let Producers { duration_seconds, messages_max, messages, .. } = *self.producers();
-        let (tree, new) = (self.message_tree(), Record(message, id));
+        let tree = self.message_tree();
+        let new = Record(message, id);
         let expired_up_to_ms = self.store.now_ms().saturating_sub(duration_seconds * 1000);
         self.collection.prefetch_keys(tree, &new.keys()).await?;
         // The keys by age come first in the tree.

@@ -77,7 +77,8 @@ impl CrossSlotExecutor {
         mut objects: ObjectMap,
     ) -> Result<(ProgramResult, bool), CommandError> {
         let command = transfer.parse_command()?;
-        let (source, late_after) = (command.source(), Instant::now() + Duration::from_millis(LATE_AFTER_MS));
+        let source = command.source();
+        let late_after = Instant::now() + Duration::from_millis(LATE_AFTER_MS);
         let taken = self
             .execute_step(transfer, Step::Take, protocol, transfer.source_slot_keys(&source), consistency)
             .await?;
@@ -181,7 +182,8 @@ impl CrossSlotExecutor {
         consistency: Consistency,
     ) -> Result<(Option<Bytes>, Vec<KeyEvent>), CommandError> {
         let command = transfer.parse_command()?;
-        let (source, target) = (command.source(), command.target());
+        let source = command.source();
+        let target = command.target();
         // `stored_key` returns the transfer's hidden key of a given kind, in the slot of the given key.
         let keys = vec![transfer.stored_key(&target, HiddenKey::Mark), target];
         let [content, intent] =
@@ -241,7 +243,8 @@ impl CrossSlotExecutor {
         // The reply is normally null, which `is_success` rejects. If the source key cannot take the value back, the step stores the
         // value under a new key, and replies with a bulk string. The second line of that reply is the name of the new key.
         if let Some(reply) = answer.replies.first().filter(|reply| is_success(reply)) {
-            let (key, reply) = (String::from_utf8_lossy(&source), String::from_utf8_lossy(reply));
+            let key = String::from_utf8_lossy(&source);
+            let reply = String::from_utf8_lossy(reply);
             tracing::warn!(%key, name = reply.lines().nth(1), "cannot return moved data to its source key");
         }
         delete(&*self.store, vec![transfer.stored_key(&command.target(), HiddenKey::Mark)]).await

@@ -168,7 +168,8 @@ impl Call {
         let not_number = || self.bad_argument(position, &format!("number expected, got {}", argument.type_name()));
         #[allow(clippy::cast_possible_truncation, reason = "as in Redis, the fractional part is truncated")]
         let number = usize::try_from(number.ok_or_else(not_number)? as i64);
-        let (min, max) = (range.start(), range.end());
+        let min = range.start();
+        let max = range.end();
         let out_of_range = || self.bad_argument(position, &format!("expected integer between {min} and {max}"));
         *setting = number.ok().filter(|number| range.contains(number)).ok_or_else(out_of_range)?;
         Ok(*setting)
