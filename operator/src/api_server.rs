@@ -108,8 +108,9 @@ where
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         let is_watch = request.uri().query().is_some_and(|query| query.contains("watch=true"));
-        let (pending, timeout, last_response_time) =
-            (self.inner.call(request), self.timeout, self.last_response_time.clone());
+        let pending = self.inner.call(request);
+        let timeout = self.timeout;
+        let last_response_time = self.last_response_time.clone();
         let exchange = async move {
             let (head, body) = pending.await.map_err(Into::<BoxError>::into)?.into_parts();
             let body = match is_watch {
@@ -142,7 +143,8 @@ pub fn describe_error(error: &kube::Error) -> String {
         };
     }
     // The last error in the chain is the root cause, such as "connection refused".
-    let (mut cause, mut source) = (error.to_string(), error.source());
+    let mut cause = error.to_string();
+    let mut source = error.source();
     while let Some(next) = source {
         (cause, source) = (next.to_string(), next.source());
     }

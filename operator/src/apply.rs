@@ -104,7 +104,8 @@ impl ActionExecutor<'_> {
     /// Fails with an [`ApplyError`]. Some of the PVCs may already have been changed.
     pub async fn update_claim_owners(&self, desired: Option<&Desired>) -> Result<(), ApplyError> {
         let Some(desired) = desired else { return Ok(()) };
-        let (observed, stateful_set) = (&self.snapshot.observed, self.snapshot.stateful_set.as_ref());
+        let observed = &self.snapshot.observed;
+        let stateful_set = self.snapshot.stateful_set.as_ref();
         for claim in &self.snapshot.claims {
             let name = claim.name_any();
             let volume = observed.volumes.iter().find(|volume| volume.name == name);
@@ -366,7 +367,8 @@ impl ActionExecutor<'_> {
 
     /// Applies `spec.auth.secretTemplate` to the default user's Secret.
     async fn apply_secret_template(&self, name: &str) -> Result<(), ApplyError> {
-        let (api, target) = (self.api::<Secret>(), || format!("Secret {name}"));
+        let api = self.api::<Secret>();
+        let target = || format!("Secret {name}");
         let found = api.get(name).await.map_err(|source| ApplyError::Read { target: target(), source })?;
         let mut secret = found.clone();
         build::apply_template(

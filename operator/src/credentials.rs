@@ -60,7 +60,8 @@ pub async fn ensure(
     in_use: Option<&str>,
     cached: Option<&Credentials>,
 ) -> Result<Credentials, ApplyError> {
-    let (name, now) = (cluster.name_any(), UnixTime::now());
+    let name = cluster.name_any();
+    let now = UnixTime::now();
     let uid = cluster.uid().unwrap_or_default();
     let objects = ClusterObjects { client, cluster };
 
@@ -133,7 +134,8 @@ pub async fn stored(client: &Client, cluster: &KeyValueCluster) -> Option<Creden
 /// # Errors
 /// Fails with an [`ApplyError`]. The previous credentials then remain in effect.
 pub async fn ensure_guest_credentials(client: &Client, cluster: &KeyValueCluster) -> Result<(), ApplyError> {
-    let (name, uid) = (cluster.name_any(), cluster.uid().unwrap_or_default());
+    let name = cluster.name_any();
+    let uid = cluster.uid().unwrap_or_default();
     let objects = ClusterObjects { client, cluster };
     let Some((authority, _, nodes)) = objects.stored_keys().await? else { return Ok(()) };
 
@@ -279,7 +281,8 @@ struct ClusterObjects<'a> {
 impl ClusterObjects<'_> {
     /// Returns the contents of the authority Secret and the peers Secret, if both exist.
     async fn stored_keys(&self) -> Result<Option<(Authority, RingSigner, NodeCredentials)>, ApplyError> {
-        let (name, uid) = (self.cluster.name_any(), self.cluster.uid().unwrap_or_default());
+        let name = self.cluster.name_any();
+        let uid = self.cluster.uid().unwrap_or_default();
         let authority_name = build::authority_secret_name(&name);
         let authority = self.find::<Secret>(&authority_name).await?;
         let nodes = self.find::<Secret>(&build::peers_secret_name(&name)).await?;

@@ -52,7 +52,8 @@ pub fn for_action(action: &Action, observed: &Observed, cluster: &str) -> Vec<Ev
             vec![normal("PredecessorRemoved", note)]
         }
         Action::CreateRing(ring) => {
-            let (members, partitions) = (ring.members.len(), ring.partitions.len());
+            let members = ring.members.len();
+            let partitions = ring.partitions.len();
             vec![normal("ClusterCreated", format!("first ring: {partitions} partitions on {members} members"))]
         }
         Action::RestoreRing { ring, from } => {
@@ -119,7 +120,8 @@ pub fn for_jobs(before: &JobReport, after: &JobReport) -> Vec<Event> {
     let (old, new) = (backup_status(before), backup_status(after));
     let mut events = Vec::new();
     if let Some(done) = new.last_success.filter(|done| old.last_success.as_ref() != Some(done)) {
-        let (name, keys) = (done.name.unwrap_or_default(), done.keys.unwrap_or(0));
+        let name = done.name.unwrap_or_default();
+        let keys = done.keys.unwrap_or(0);
         let detail = done.message.map(|detail| format!("; {detail}")).unwrap_or_default();
         events.push(normal("BackupCompleted", format!("backup {name} is complete: {keys} keys{detail}")));
     }
@@ -131,10 +133,12 @@ pub fn for_jobs(before: &JobReport, after: &JobReport) -> Vec<Event> {
     }
     let phase = |report: &JobReport| report.restore.as_ref().map(|restore| restore.job.phase);
     if let Some(restore) = after.restore.as_ref().filter(|_| phase(before) != phase(after)) {
-        let (from, job) = (&restore.from, &restore.job);
+        let from = &restore.from;
+        let job = &restore.job;
         match job.phase {
             JobPhase::Succeeded => {
-                let (keys, skipped) = (job.keys.unwrap_or(0), job.skipped.unwrap_or(0));
+                let keys = job.keys.unwrap_or(0);
+                let skipped = job.skipped.unwrap_or(0);
                 let note = format!("{from} is restored: {keys} keys; {skipped} could not be restored");
                 events.push(match &job.message {
                     Some(message) if skipped > 0 => warning("RestoreCompleted", format!("{note}: {message}")),

@@ -58,7 +58,9 @@ pub async fn serve(listener: TcpListener, state: HttpState, stop: impl Future<Ou
         .route("/healthz", get(async || "alive\n"))
         .route("/readyz", get(ready))
         .with_state(state);
-    let (mut connections, mut abort_handles, mut stop) = (JoinSet::new(), VecDeque::new(), pin!(stop));
+    let mut connections = JoinSet::new();
+    let mut abort_handles = VecDeque::new();
+    let mut stop = pin!(stop);
     loop {
         let accepted = tokio::select! {
             () = &mut stop => return,

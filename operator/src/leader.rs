@@ -63,7 +63,8 @@ impl Leadership {
 
     /// Returns a future that completes when the lease is lost, or may have expired because it could not be renewed.
     pub fn wait_until_lost(&self) -> impl Future<Output = ()> + Send + 'static {
-        let (mut is_leader, last_response_time) = (self.is_leader.clone(), self.last_response_time.clone());
+        let mut is_leader = self.is_leader.clone();
+        let last_response_time = self.last_response_time.clone();
         async move {
             tokio::select! {
                 // An error means that the lease task has exited, so the lease is lost too.

@@ -179,7 +179,8 @@ async fn run_as_leader(
     let namespace = non_empty(options.lease_namespace).unwrap_or_else(|| own_namespace.clone());
     let identity = non_empty(std::env::var("POD_NAME").ok());
     let identity = identity.unwrap_or_else(|| uuid::Uuid::new_v4().to_string());
-    let (metrics, last_response_time) = (&state.metrics, state.last_response_time.clone());
+    let metrics = &state.metrics;
+    let last_response_time = state.last_response_time.clone();
     let leadership =
         Leadership::start(lease_client, last_response_time, &namespace, &options.lease_name, &identity);
     let mut leadership = leadership.await.context("cannot read or create the lease")?;

@@ -158,8 +158,8 @@ impl Metrics {
         let mut counts: BTreeMap<WaitLabels, i64> = BTreeMap::new();
         for reason in waiting {
             let ClusterLabels { namespace, name } = cluster.clone();
-            let (reason, needs_help) = (reason.code().to_owned(), reason.needs_help().to_string());
-            let labels = WaitLabels { namespace, name, reason, needs_help };
+            let needs_help = reason.needs_help().to_string();
+            let labels = WaitLabels { namespace, name, reason: reason.code().to_owned(), needs_help };
             *counts.entry(labels).or_default() += 1;
         }
         let current: BTreeSet<WaitLabels> = counts.keys().cloned().collect();

@@ -64,7 +64,8 @@ impl Credentials {
         // During a rotation, a node may not trust the new CA yet, and would reject the operator's certificate. Every node still
         // accepts the certificate in `node_bundle`, so use that certificate for status requests.
         let status_tls = tls_config(if is_rotating_ca { node_bundle } else { &operator_bundle })?;
-        let (client, ring_keys) = (tls_config(&operator_bundle)?, RingKeys::parse(&node_bundle.ring_keys)?);
+        let client = tls_config(&operator_bundle)?;
+        let ring_keys = RingKeys::parse(&node_bundle.ring_keys)?;
         let node_bundle = node_bundle.clone();
         Ok(Self { client, status_tls, is_rotating_ca, node_bundle, signer, ring_keys, trusts_node_rings: false })
     }

@@ -275,7 +275,8 @@ pub(crate) fn restarts_max(cluster: &KeyValueCluster) -> usize {
 pub(crate) fn copy_bytes_per_second(cluster: &KeyValueCluster) -> Result<u64, SpecError> {
     let rate = cluster.spec.rebalance.as_ref().and_then(|rebalance| rebalance.max_bytes_per_second);
     let Some(rate) = rate else { return Ok(COPY_BYTES_PER_SECOND) };
-    let (field, min) = ("rebalance.maxBytesPerSecond", COPY_BYTES_PER_SECOND_MIN);
+    let field = "rebalance.maxBytesPerSecond";
+    let min = COPY_BYTES_PER_SECOND_MIN;
     let valid_rate = u64::try_from(rate).ok().filter(|rate| *rate >= min.unsigned_abs());
     valid_rate.ok_or(SpecError::Range { field, value: rate, min, max: i64::MAX })
 }

@@ -38,8 +38,8 @@ pub(super) fn check(desired: &Desired, observed: &Observed, ring: &Ring, step: &
     });
     let incoming = observed.partition_sizes(ring).incoming_bytes(next);
     let problems = incoming.into_iter().filter_map(|(index, needed_bytes)| {
-        let (member, is_overloaded) =
-            (next.member(index)?, loads[&index] > load_max + usize::from(next.quorums.n));
+        let member = next.member(index)?;
+        let is_overloaded = loads[&index] > load_max + usize::from(next.quorums.n);
         match observed.serving_node(member.incarnation) {
             None => (is_relocating && is_overloaded).then(|| Reason::NoAnswer {
                 pod: member.name.clone(),
@@ -74,7 +74,8 @@ fn check_member(
     let volume_bytes = u64::try_from(volume_bytes).unwrap_or(u64::MAX);
     // Cap the capacity at the volume's size, because the node reports the whole file system, which several volumes may share.
     let capacity = status.disk_bytes_total.min(volume_bytes);
-    let (used_bytes, reserved_bytes) = (status.bytes, capacity / RESERVE_DIVISOR);
+    let used_bytes = status.bytes;
+    let reserved_bytes = capacity / RESERVE_DIVISOR;
     let available_bytes =
         status.disk_bytes_free.min(capacity.saturating_sub(used_bytes)).saturating_sub(reserved_bytes);
     (needed_bytes > available_bytes).then(|| Reason::DiskTooSmall {

@@ -57,7 +57,8 @@ pub(super) fn replace_next(
         let member_of_pod = ring.members.iter().find(|member| member.name == pod.name && !member.gone);
         // If the node does not respond, the message tells how to declare the data of its incarnation lost.
         let unresponsive = member_of_pod.filter(|_| pod.serving().is_none()).map(|member| member.incarnation);
-        let (volume, pod) = (volume.name.clone(), pod.name.clone());
+        let volume = volume.name.clone();
+        let pod = pod.name.clone();
         waiting.push(Reason::ClaimDeleted { volume, pod, precondition, incarnation: unresponsive });
     }
     chosen.map(|(volume, pod)| replace_volume(volume, pod, "it was deleted while the pod was running".to_owned()))

@@ -305,7 +305,8 @@ pub(super) fn is_adopting(ring: &Ring, quarantine: &Quarantine) -> bool {
 
 /// Converts the status of a non-serving node into a reason to wait.
 pub(super) fn quarantine_reason(pod: &Pod, quarantine: &Quarantine) -> Reason {
-    let (pod, why) = (pod.name.clone(), quarantine.why.clone());
+    let pod = pod.name.clone();
+    let why = quarantine.why.clone();
     match (quarantine.reason, quarantine.cluster) {
         (quarantine::Reason::OtherCluster, Some(cluster)) => Reason::ForeignData { pod, cluster },
         (quarantine::Reason::Corrupt, _) => {

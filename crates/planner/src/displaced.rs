@@ -13,7 +13,8 @@ const EVICTION_SECONDS_MAX: u64 = 30;
 
 /// Returns the host of a displaced pod's volume.
 pub(super) fn host<'a>(observed: &'a Observed, pod: &Pod) -> Option<&'a String> {
-    let (migration, ordinal) = (&observed.migration, &pod.ordinal);
+    let migration = &observed.migration;
+    let ordinal = &pod.ordinal;
     pod.unscheduled_seconds.and(migration.evicted.get(ordinal).or(migration.misplaced.get(ordinal)))
 }
 

@@ -49,7 +49,8 @@ pub(super) fn room(desired: &Desired, observed: &Observed, ring: &Ring, pod: &Po
 }
 
 fn room_for_temporary_node(desired: &Desired, observed: &Observed, [hosts, zones]: &[Places; 2]) -> Room {
-    let (migration, ordinal) = (&observed.migration, desired.permanent_replicas());
+    let migration = &observed.migration;
+    let ordinal = desired.permanent_replicas();
     if !migration.has_disposable_volumes {
         return Room::Lacking("the storage class has no provisioner, or retains deleted volumes");
     }
@@ -81,7 +82,8 @@ fn fits(desired: &Desired, observed: &Observed, ring: &Ring, drained: &Pod) -> b
     let Ok(step @ Step::Publish(next, _)) = &step else { return false };
     let incoming = observed.partition_sizes(ring).incoming_bytes(next);
     let is_filled = |pod: &Pod| {
-        let (disk, member) = (observed.disk_use(pod)?, next.member_by_incarnation(pod.serving()?.incarnation)?);
+        let disk = observed.disk_use(pod)?;
+        let member = next.member_by_incarnation(pod.serving()?.incarnation)?;
         Some(capacity::volume_bytes_for(disk.used_bytes + incoming.get(&member.index)?) >= disk.capacity_bytes)
     };
     others().all(|pod| is_filled(pod) != Some(true)) && capacity::check(desired, observed, ring, step).is_empty()

@@ -77,8 +77,8 @@ pub fn next_spread(desired: &Desired, observed: &Observed, action: Option<&Actio
     let is_same_trial = has_next && !is_changing_volume && ring.target.is_none() && !desired.hibernate;
     let trial = if is_same_trial { observed.migration.spread } else { Spread::default() };
     let is_trying = tries_temporary_node(desired, observed);
-    let (trial_seconds, lacks_room) =
-        (trial.trial_seconds.or(is_trying.then_some(0)), trial.lacks_room || has_failed);
+    let trial_seconds = trial.trial_seconds.or(is_trying.then_some(0));
+    let lacks_room = trial.lacks_room || has_failed;
     let has_temporary_volume = was_tried || is_trying;
     let has_started = has_next || was_tried || (is_in_progress && observed.migration.spread.has_started);
     Spread { has_started, over_hosts, over_zones, retries, trial_seconds, lacks_room, has_temporary_volume }

@@ -113,7 +113,8 @@ impl<'a> Places<'a> {
 
     /// Returns the places in which a pod would take that ability away, or add no capacity. Its `old` place is never crowded.
     fn crowded(&self, ordinal: u32, old: Option<&String>) -> BTreeSet<String> {
-        let (others, quorums) = (self.counts(Some(ordinal)), self.desired.quorums);
+        let others = self.counts(Some(ordinal));
+        let quorums = self.desired.quorums;
         let fair_share =
             (self.desired.permanent_replicas() as usize * quorums.tolerated_failures()).div_ceil(quorums.n.into());
         let count_max = if self.survives(&others) { fair_share } else { quorums.tolerated_failures() };

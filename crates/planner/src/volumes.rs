@@ -21,9 +21,8 @@ pub(super) fn delete_unused(
             member.state == MemberState::Leaving && workload.decommissioned.contains(&member.incarnation);
         let ordinal = desired.ordinal(&member.name).filter(|ordinal| *ordinal >= workload.replicas);
         // Skip the member if any partition still lists it as a replica.
-        let (true, Some(ordinal)) = (is_removed && ring.assigned_partitions(member.index) == 0, ordinal) else {
-            continue;
-        };
+        let has_left = is_removed && ring.assigned_partitions(member.index) == 0;
+        let Some(ordinal) = ordinal.filter(|_| has_left) else { continue };
         if observed.pod(ordinal).is_some() {
             waiting.push(Reason::Stopping { pod: member.name.clone() });
             continue;
@@ -36,7 +35,8 @@ pub(super) fn delete_unused(
                 waiting.push(Reason::VolumeDeleting { volume: volume.name.clone() });
             }
             Some(volume) => {
-                let (name, uid) = (volume.name.clone(), volume.uid.clone());
+                let name = volume.name.clone();
+                let uid = volume.uid.clone();
                 return Some(Action::DeleteVolume { name, uid });
             }
             None => {}

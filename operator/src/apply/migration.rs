@@ -16,7 +16,8 @@ impl ActionExecutor<'_> {
         let limit_ranges = observe::limit_ranges(self.client, self.cluster).await;
         let limit_ranges = limit_ranges
             .map_err(|error| ApplyError::Read { target: error.target.to_owned(), source: error.source })?;
-        let (set, size) = (&self.desired_objects.stateful_set, self.snapshot.new_volume_size());
+        let set = &self.desired_objects.stateful_set;
+        let size = self.snapshot.new_volume_size();
         let job = build::volume_check(self.cluster, set, successor, size.as_ref(), &limit_ranges);
         let target = format!("Job {}", job.name_any());
         create_or_replace(&self.api(), &job).await.map_err(|source| ApplyError::Write { target, source })
@@ -47,7 +48,8 @@ impl ActionExecutor<'_> {
     /// Deletes the `StatefulSet`, and leaves its pods running. The next reconciliation creates one with the new claim template, which
     /// adopts them. Nothing is deleted if the API server would reject that one.
     pub(super) async fn delete_stateful_set_only(&self, uid: &str) -> Result<(), ApplyError> {
-        let (name, mut next) = (self.cluster.name_any(), self.desired_objects.stateful_set.clone());
+        let name = self.cluster.name_any();
+        let mut next = self.desired_objects.stateful_set.clone();
         let template = build::claim_template(self.cluster, self.snapshot.new_volume_size().as_ref());
         next.spec.get_or_insert_default().volume_claim_templates = Some(vec![template]);
         match self.api::<StatefulSet>().create(&PostParams { dry_run: true, ..PostParams::default() }, &next).await

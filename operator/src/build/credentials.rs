@@ -54,7 +54,8 @@ pub fn ca_config_map_name(cluster: &str) -> String {
 /// Returns the DNS names that clients may use: those of the cluster's Services and pods, and the external names in the spec.
 #[must_use]
 pub fn dns_names(cluster: &KeyValueCluster) -> Vec<String> {
-    let (name, namespace) = (cluster.name_any(), cluster.namespace().unwrap_or_default());
+    let name = cluster.name_any();
+    let namespace = cluster.namespace().unwrap_or_default();
     let mut names = vec![name.clone(), "localhost".to_owned()];
     for domain in [namespace.clone(), format!("{namespace}.svc"), format!("{namespace}.svc.cluster.local")] {
         names.push(format!("{name}.{domain}"));

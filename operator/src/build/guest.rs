@@ -195,7 +195,8 @@ pub(super) fn guest_pod(
     }
     let mut variables = variables(cluster, task);
     if task.has_temporary_files() && template.env.iter().all(|variable| variable.name != TEMPORARY_DIRECTORY_ENV) {
-        let ((name, path), empty_dir) = (TEMPORARY_VOLUME, Some(EmptyDirVolumeSource::default()));
+        let (name, path) = TEMPORARY_VOLUME;
+        let empty_dir = Some(EmptyDirVolumeSource::default());
         mounts.push(writable_mount(name, path));
         volumes.push(Volume { name: name.to_owned(), empty_dir, ..Volume::default() });
         variables.push(variable(TEMPORARY_DIRECTORY_ENV, path));
@@ -386,7 +387,8 @@ fn arguments(cluster: &KeyValueCluster, task: &Task, location: &Location) -> Vec
             arguments.push(format!("--run=$({JOB_UID_ENV})"));
         }
     }
-    let (name, namespace) = (cluster.name_any(), cluster.namespace().unwrap_or_default());
+    let name = cluster.name_any();
+    let namespace = cluster.namespace().unwrap_or_default();
     let nodes = (0..cluster.spec.replicas.min(SEED_NODES_MAX)).map(|ordinal| {
         let address = node_address(&name, &namespace, &format!("{name}-{ordinal}"), PEER_PORT);
         format!("--node={address}")

@@ -154,7 +154,8 @@ pub fn request(cluster: &KeyValueCluster) -> Result<Option<Request>, RequestErro
 #[must_use]
 pub fn cron_job(cluster: &KeyValueCluster, defaults: &Defaults) -> Option<CronJob> {
     let backup = cluster.spec.backup.as_ref()?;
-    let (schedule, location) = (backup.schedule.clone()?, Location::parse(&backup.to).ok()?);
+    let schedule = backup.schedule.clone()?;
+    let location = Location::parse(&backup.to).ok()?;
     let parameters = backup_parameters(backup, &location, None);
     let mut cron_job = CronJob {
         metadata: metadata(cluster, cron_job_name(&cluster.name_any())),

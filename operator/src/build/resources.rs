@@ -43,7 +43,8 @@ pub fn job_resources(cluster: &KeyValueCluster, limit_ranges: &[LimitRange]) -> 
     }
     let rules = limit_ranges.iter().filter_map(|range| range.spec.as_ref()).flat_map(|spec| &spec.limits);
     let rules: Vec<&LimitRangeItem> = rules.filter(|rule| ["Container", "Pod"].contains(&&*rule.type_)).collect();
-    let (limits, mut requests) = (node_resources(cluster).limits, base_requests());
+    let limits = node_resources(cluster).limits;
+    let mut requests = base_requests();
     for (resource, request) in &mut requests {
         let of = |amounts: &Option<BTreeMap<String, Quantity>>| amounts.as_ref()?.get(resource).cloned();
         let limit = of(&limits).or_else(|| rules.iter().find_map(|rule| of(&rule.default)));
@@ -60,7 +61,8 @@ pub fn job_resources(cluster: &KeyValueCluster, limit_ranges: &[LimitRange]) -> 
 
 /// Divides an amount of CPU or memory by a ratio, and rounds up to a millicore or a mebibyte.
 fn divide(resource: &str, amount: &Quantity, ratio: &Quantity) -> Option<Quantity> {
-    let (amount, ratio) = (quantity::thousandths(&amount.0)?, quantity::thousandths(&ratio.0)?.max(1));
+    let amount = quantity::thousandths(&amount.0)?;
+    let ratio = quantity::thousandths(&ratio.0)?.max(1);
     Some(Quantity(match resource {
         "cpu" => format!("{}m", amount.checked_mul(1000)?.div_ceil(ratio)),
         _ => format!("{}Mi", amount.div_ceil(ratio).div_ceil(1 << 20)),

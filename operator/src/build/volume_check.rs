@@ -103,7 +103,8 @@ pub fn volume_check(
     limit_ranges: &[LimitRange],
 ) -> Job {
     let mut template = stateful_set.spec.as_ref().map(|spec| spec.template.clone()).unwrap_or_default();
-    let (cluster_name, uid) = (cluster.name_any(), cluster.uid().unwrap_or_default());
+    let cluster_name = cluster.name_any();
+    let uid = cluster.uid().unwrap_or_default();
     let labels = template.metadata.get_or_insert_default().labels.get_or_insert_default();
     labels.retain(|label, _| !selector(&cluster_name).contains_key(label));
     labels.insert(GUEST_OF_LABEL.to_owned(), cluster_name);
@@ -183,7 +184,8 @@ fn affinity(cluster: &KeyValueCluster, successor: &Successor, mut affinity: Affi
         required.push(hosts_of(successor.crowding_pods.clone()));
     }
     if let Some(zones) = cluster.spec.zones.as_ref().filter(|_| !successor.crowded.zones.is_empty()) {
-        let (key, values) = (zones.topology_key.clone(), Some(successor.crowded.zones.iter().cloned().collect()));
+        let key = zones.topology_key.clone();
+        let values = Some(successor.crowded.zones.iter().cloned().collect());
         let match_expressions = Some(vec![NodeSelectorRequirement { key, operator: "NotIn".to_owned(), values }]);
         require_any(&mut affinity, &[NodeSelectorTerm { match_expressions, match_fields: None }]);
     }
@@ -196,7 +198,8 @@ fn affinity(cluster: &KeyValueCluster, successor: &Successor, mut affinity: Affi
 }
 
 fn hosts_of(pods: Vec<String>) -> PodAffinityTerm {
-    let (key, operator) = ("statefulset.kubernetes.io/pod-name".to_owned(), "In".to_owned());
+    let key = "statefulset.kubernetes.io/pod-name".to_owned();
+    let operator = "In".to_owned();
     let match_expressions = Some(vec![LabelSelectorRequirement { key, operator, values: Some(pods) }]);
     let label_selector = Some(LabelSelector { match_expressions, match_labels: None });
     PodAffinityTerm { label_selector, topology_key: HOST_LABEL.to_owned(), ..PodAffinityTerm::default() }

@@ -217,7 +217,8 @@ fn build_and_plan(
     mark_recent_publish_and_due_reapply(operator, cluster, snapshot);
     let (Ok(desired), Some(nodes)) = (desired, nodes) else { return (objects, Plan::default(), pods_error) };
     let plan = plan_action(desired, snapshot, nodes);
-    let (observed, action) = (&snapshot.observed, plan.action.as_ref());
+    let observed = &snapshot.observed;
+    let action = plan.action.as_ref();
     objects.pod_disruption_budget = build::pod_disruption_budget(cluster, &Evictions::during(action, observed));
     snapshot.storage.record_spread(annulus_planner::next_spread(desired, observed, action), Timestamp::now());
     (objects, plan, pods_error)
@@ -236,7 +237,8 @@ async fn update_budget(
     executor: &ActionExecutor<'_>,
     plan: &Plan,
 ) -> Result<Budget, ApplyError> {
-    let (observed, action) = (&executor.snapshot.observed, plan.action.as_ref());
+    let observed = &executor.snapshot.observed;
+    let action = plan.action.as_ref();
     let evictions = build::allowed_evictions(&executor.desired_objects.pod_disruption_budget);
     if evictions == observed.evictions || matches!(action, Some(annulus_planner::Action::ApplyObjects { .. })) {
         return Ok(Budget::Settled);

@@ -48,7 +48,9 @@ pub(super) async fn run(operator: &Operator, stop: impl Future<Output = ()>) {
 /// Reconciles every user once. Returns whether to reconcile again soon, for example because nodes have not loaded the current
 /// users file yet.
 pub async fn reconcile_users(operator: &Operator) -> bool {
-    let (mut users, mut clusters, mut unlisted_namespaces) = (Vec::new(), Vec::new(), BTreeSet::new());
+    let mut users = Vec::new();
+    let mut clusters = Vec::new();
+    let mut unlisted_namespaces = BTreeSet::new();
     for scope in operator.scopes() {
         let (users_api, clusters_api) =
             (operator.api::<KeyValueUser>(scope), operator.api::<KeyValueCluster>(scope));

@@ -275,8 +275,8 @@ impl KeyValueCluster {
     /// Returns the data loss that the status reports, unless an administrator has since confirmed it.
     #[must_use]
     pub fn lost_data(&self) -> Option<&LostData> {
-        let (lost, abandoned_incarnations) =
-            (self.status.as_ref()?.lost_data.as_ref()?, self.abandoned_incarnations());
+        let lost = self.status.as_ref()?.lost_data.as_ref()?;
+        let abandoned_incarnations = self.abandoned_incarnations();
         let is_abandoned = |incarnation: Uuid| abandoned_incarnations.contains(&incarnation);
         let mut lost_incarnations = lost.incarnations.iter().filter_map(|text| Uuid::parse_str(text).ok());
         (!lost_incarnations.all(is_abandoned)).then_some(lost)

@@ -130,7 +130,8 @@ pub async fn jobs(
     cluster: &KeyValueCluster,
     timeout: Duration,
 ) -> Result<ObservedJobs, ObserveError> {
-    let (name, namespace) = (cluster.name_any(), cluster.namespace().unwrap_or_default());
+    let name = cluster.name_any();
+    let namespace = cluster.namespace().unwrap_or_default();
     let uid = cluster.uid().unwrap_or_default();
     let jobs: Api<Job> = Api::namespaced(client.clone(), &namespace);
     let cron_jobs: Api<CronJob> = Api::namespaced(client.clone(), &namespace);
@@ -158,7 +159,8 @@ pub async fn jobs(
         pod.labels().get(TASK_LABEL).is_some_and(|task| task == "restore") && !state::has_ended(pod)
     });
     let restoring = restoring.filter_map(|pod| {
-        let (name, uid) = (pod.labels().get(JOB_NAME_LABEL)?, pod.labels().get(JOB_UID_LABEL));
+        let name = pod.labels().get(JOB_NAME_LABEL)?;
+        let uid = pod.labels().get(JOB_UID_LABEL);
         // If the pod's Job was deleted, a new Job may have the same name. Append "(deleted)" to tell the two apart.
         let job_exists = jobs.iter().any(|job| job.metadata.uid.as_ref() == uid);
         Some(if job_exists { name.clone() } else { format!("{name} (deleted)") })

@@ -31,7 +31,8 @@ pub(super) async fn misplaced(
             true => Api::<Node>::all(client.clone()).list_metadata(&ListParams::default()).await?.items,
             false => Vec::new(),
         };
-        let (volumes, nodes) = (&Api::<PersistentVolume>::all(client.clone()), &nodes);
+        let volumes = &Api::<PersistentVolume>::all(client.clone());
+        let nodes = &nodes;
         let checks = observed.pods.iter().filter_map(|pod| {
             let host = observed.locations.get(&pod.name).map(|location| &location.host);
             let is_excluded =
@@ -73,7 +74,8 @@ pub(super) async fn cordoned(
     observed: &Observed,
     claims: &[PersistentVolumeClaim],
 ) -> Result<BTreeMap<u32, String>, ObserveError> {
-    let (revision, volumes) = (observed.workload.as_ref().map(|set| &set.revision), &Api::all(client.clone()));
+    let revision = observed.workload.as_ref().map(|set| &set.revision);
+    let volumes = &Api::all(client.clone());
     let outdated = observed.pods.iter().filter(|pod| Some(&pod.revision) != revision);
     let checks = outdated.filter(|pod| pod.unscheduled_seconds.is_none()).filter_map(|pod| {
         let host = &observed.locations.get(&pod.name).filter(|location| location.is_departing)?.host;

@@ -29,7 +29,9 @@ use crate::crd::{JobStatus, KeyValueCluster, LostData, StorageStatus};
 use crate::nodes::NodeClient;
 use crate::rejection::Rejections;
 use crate::{ownership, quantity};
-use annulus_planner::{LastBackup, Loss, Migration, ObjectsState, Observed, Reason, StoredRing, Volume, Workload};
+use annulus_planner::{
+    LastBackup, Loss, Migration, ObjectsState, Observed, OrphanedWorkload, Reason, StoredRing, Volume, Workload,
+};
 use annulus_proto::v1::SignedRing;
 use dynamo::ring;
 use k8s_openapi::api::apps::v1::StatefulSet;
@@ -120,7 +122,8 @@ impl Snapshot {
     /// Compares the observed objects with the desired ones by fingerprint, and sets `observed.objects` and `edited`. Objects that the
     /// API server rejects are ignored. A `NetworkPolicy` that is no longer desired also counts as a difference.
     pub fn compare(&mut self, desired_objects: &DesiredObjects, rejections: &Rejections) {
-        let (mut desired, mut found) = (desired_objects.fingerprints(), self.stable.fingerprints());
+        let mut desired = desired_objects.fingerprints();
+        let mut found = self.stable.fingerprints();
         let fingerprint = |set: &StatefulSet| {
             (("StatefulSet", set.name_any()), set.annotations().get(FINGERPRINT_ANNOTATION).cloned())
         };
@@ -149,7 +152,8 @@ pub async fn observe(
     cluster: &KeyValueCluster,
     cached: Option<&StableObjects>,
 ) -> Result<Snapshot, ObserveError> {
-    let (namespace, known_epoch) = (cluster.namespace().unwrap_or_default(), known_epoch(cluster));
+    let namespace = cluster.namespace().unwrap_or_default();
+    let known_epoch = known_epoch(cluster);
     let ((stateful_set, config_map, mut pods, claims), mut stable) =
         tokio::try_join!(read_objects(client, cluster), StableObjects::read(client, cluster, cached))?;
     let predecessors = take_predecessors(cluster, &mut pods);
@@ -157,9 +161,7 @@ pub async fn observe(
     if cached.is_none() && cluster.spec.storage.max_size.is_some() {
         stable.check_storage_class(client, &claims).await;
     }
-    // A `StatefulSet` that an earlier cluster with the same name left behind.
-    let orphaned_workload = stateful_set.as_ref().filter(|found| ownership::is_leftover(cluster, &found.metadata));
-    let orphaned_workload = orphaned_workload.map(|found| objects::orphaned_workload(found, &claims));
+    let orphaned_workload = orphaned_workload(cluster, stateful_set.as_ref(), &claims);
     let stateful_set = stateful_set.filter(|found| ownership::controls(cluster, &found.metadata));
 
     // Pods of the `StatefulSet` that have lost the cluster's labels, and are therefore missing from `pods`.
@@ -229,7 +231,8 @@ type FoundObjects = (Option<StatefulSet>, Option<ConfigMap>, Vec<Pod>, Vec<Persi
 
 /// Reads a cluster's `StatefulSet`, ring `ConfigMap`, pods and PVCs.
 async fn read_objects(client: &Client, cluster: &KeyValueCluster) -> Result<FoundObjects, ObserveError> {
-    let (name, namespace) = (cluster.name_any(), cluster.namespace().unwrap_or_default());
+    let name = cluster.name_any();
+    let namespace = cluster.namespace().unwrap_or_default();
     let cluster_selector = ListParams::default().labels(&build::selector_string(&name));
     let stateful_sets: Api<StatefulSet> = Api::namespaced(client.clone(), &namespace);
     let config_maps: Api<ConfigMap> = Api::namespaced(client.clone(), &namespace);
@@ -243,6 +246,16 @@ async fn read_objects(client: &Client, cluster: &KeyValueCluster) -> Result<Foun
         async { claims.list(&cluster_selector).await.map_err(read_error("PVCs")) },
     )?;
     Ok((stateful_set, config_map, pods.items, claims.items))
+}
+
+/// Describes the `StatefulSet` if an earlier cluster with the same name has left it behind.
+fn orphaned_workload(
+    cluster: &KeyValueCluster,
+    stateful_set: Option<&StatefulSet>,
+    claims: &[PersistentVolumeClaim],
+) -> Option<OrphanedWorkload> {
+    let leftover = stateful_set.filter(|found| ownership::is_leftover(cluster, &found.metadata))?;
+    Some(objects::orphaned_workload(leftover, claims))
 }
 
 /// Removes the pods of an earlier cluster with the same name, and returns their names.

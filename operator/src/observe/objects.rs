@@ -191,7 +191,8 @@ fn capacity(claim: &PersistentVolumeClaim) -> Option<&Quantity> {
 /// Kubernetes does not allow lowering a request back to the volume's capacity.
 pub(super) fn expansion_reason(claim: &PersistentVolumeClaim, size_max: &str) -> Option<Reason> {
     let requests = claim.spec.as_ref()?.resources.as_ref()?.requests.as_ref()?;
-    let (actual, requested) = (capacity(claim)?, requests.get("storage")?);
+    let actual = capacity(claim)?;
+    let requested = requests.get("storage")?;
     let target_bytes = quantity::bytes(&requested.0)?.min(quantity::bytes(size_max).unwrap_or(u128::MAX));
     if quantity::bytes(&actual.0)? >= target_bytes {
         return None;

@@ -114,7 +114,8 @@ fn hibernation_message(input: &StatusInput<'_>) -> String {
 
 /// Describes how the volumes of a hibernated cluster differ from its spec, if they do.
 fn hibernation_problem(input: &StatusInput<'_>) -> Option<String> {
-    let (name, observed) = (input.cluster.name_any(), input.observed);
+    let name = input.cluster.name_any();
+    let observed = input.observed;
     let has_volume = |pod: &str| {
         observed.volumes.iter().any(|volume| !volume.terminating && format!("{name}-{}", volume.ordinal) == pod)
     };
@@ -140,7 +141,8 @@ fn hibernation_problem(input: &StatusInput<'_>) -> Option<String> {
 fn standby_message(input: &StatusInput<'_>) -> String {
     let restore = input.cluster.status.as_ref().and_then(|status| status.restore.as_ref());
     let up_to = restore.and_then(|restore| restore.up_to.as_ref()).map(|up_to| up_to.0.to_string());
-    let (from, up_to) = (restore.map(|restore| restore.from.as_str()), up_to.unwrap_or_default());
+    let from = restore.map(|restore| restore.from.as_str());
+    let up_to = up_to.unwrap_or_default();
     format!(
         "this cluster is a standby of {} and contains all writes acknowledged before {up_to}; clients are accepted once spec.restore.follow is removed",
         from.unwrap_or_default()
@@ -249,7 +251,8 @@ fn degraded(input: &StatusInput<'_>, health: &Health, phase: &str) -> ConditionV
         ([], _) if phase == "Degraded" => (true, "NoRing", "there is no usable ring".to_owned()),
         ([], []) => (false, "AllAnswer", format!("{} nodes are reachable", responding(input.observed))),
         ([], restarting) => {
-            let (nodes, are) = (restarting.join(", "), if restarting.len() == 1 { "is" } else { "are" });
+            let nodes = restarting.join(", ");
+            let are = if restarting.len() == 1 { "is" } else { "are" };
             (false, "NodeRestarts", format!("{nodes} {are} restarting; all other nodes are reachable"))
         }
         (unresponsive, _) => (true, "NodesSilent", format!("no response from {}", unresponsive.join(", "))),
@@ -274,7 +277,8 @@ fn data_lost(input: &StatusInput<'_>) -> ConditionValue {
     let (is_true, reason, message) = match input.plan.loss(input.observed) {
         None => (false, "NoneLost", "no partition has lost all its replicas".to_owned()),
         Some(loss) => {
-            let (name, namespace) = (input.cluster.name_any(), input.cluster.namespace().unwrap_or_default());
+            let name = input.cluster.name_any();
+            let namespace = input.cluster.namespace().unwrap_or_default();
             let lost = loss.clone().reason(&name, &namespace, input.observed.last_backup.as_ref());
             (true, "AllCopiesLost", lost.to_string())
         }
@@ -290,7 +294,8 @@ fn volumes_left(input: &StatusInput<'_>) -> ConditionValue {
         }
         _ if input.ring.is_none() => (false, "NoneLeft", "there is no ring yet".to_owned()),
         volumes => {
-            let (name, namespace) = (input.cluster.name_any(), input.cluster.namespace().unwrap_or_default());
+            let name = input.cluster.name_any();
+            let namespace = input.cluster.namespace().unwrap_or_default();
             let message = format!(
                 "this cluster started empty, although an earlier one with the same name left PersistentVolumes. To return to their data and discard all writes since, run {} && kubectl delete --namespace {namespace} kvc/{name} && kubectl delete --namespace {namespace} pvc --selector {}={name}, and apply the manifest again. If their data is not needed, delete these PersistentVolumes",
                 rebind_command(volumes),

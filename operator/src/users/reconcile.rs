@@ -75,8 +75,8 @@ impl UserReconciler<'_> {
                 published: None,
             });
         };
-        let (ca_certificates, old_file) =
-            (entry_text(&nodes_secret, build::CA_CERTIFICATE_KEY), entry_text(&nodes_secret, build::USERS_KEY));
+        let ca_certificates = entry_text(&nodes_secret, build::CA_CERTIFICATE_KEY);
+        let old_file = entry_text(&nodes_secret, build::USERS_KEY);
         let login_of = |line: &str| line.split(' ').nth(1).unwrap_or_default().to_owned();
         let old_lines: BTreeMap<String, String> = old_file
             .lines()
@@ -127,7 +127,8 @@ impl UserReconciler<'_> {
                 file.set(login, line.clone());
             }
         }
-        let (mut results, mut growing) = (Vec::new(), Vec::new());
+        let mut results = Vec::new();
+        let mut growing = Vec::new();
         for user in users {
             let login = build::login_name(&user);
             let old_line = old_lines.get(&login);
@@ -189,7 +190,8 @@ impl UserReconciler<'_> {
             return Err(UserNotReady::Terminating);
         }
         let rules = rules(self.cluster, user)?;
-        let (api, secret) = (self.secrets(user), build::key_value_user_secret_name(user));
+        let api = self.secrets(user);
+        let secret = build::key_value_user_secret_name(user);
         let failed =
             |error: kube::Error| UserNotReady::Failed { secret: secret.clone(), message: describe_error(&error) };
         let found = api.get_opt(&secret).await.map_err(failed)?;

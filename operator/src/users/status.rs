@@ -118,7 +118,8 @@ impl UserNotReady {
     /// Returns the error for a user whose cluster does not exist, or whose namespace the cluster does not admit.
     #[must_use]
     pub fn missing(user: &KeyValueUser) -> Self {
-        let (cluster, user_namespace) = (&user.spec.cluster, user.namespace().unwrap_or_default());
+        let cluster = &user.spec.cluster;
+        let user_namespace = user.namespace().unwrap_or_default();
         match cluster.namespace.as_ref().filter(|namespace| **namespace != user_namespace) {
             None => Self::NoCluster(cluster.name.clone()),
             Some(namespace) => {

@@ -275,7 +275,8 @@ fn held_claims<'a>(
 /// Returns why an entry does not get all that it claims yet. Reasons that need manual action come first.
 fn wait(cluster: &KeyValueCluster, entry: &UserNamespace) -> Option<TenantProblem> {
     let problems = held_claims(cluster, entry).map(|(database, other)| {
-        let (namespace, holder) = (entry.name.clone(), other.name.clone());
+        let namespace = entry.name.clone();
+        let holder = other.name.clone();
         if claims(other).contains(&database) {
             TenantProblem::Assigned { namespace, holder, database }
         } else if record(cluster, other).is_some_and(|record| record.in_use.contains(&database)) {

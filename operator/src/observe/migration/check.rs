@@ -165,7 +165,8 @@ async fn available_volumes(
             && size >= Some(observed.migration.bytes)
     });
     if volumes.is_empty() {
-        let (name, size) = (&class.name, quantity::format_bytes(observed.migration.bytes));
+        let name = &class.name;
+        let size = quantity::format_bytes(observed.migration.bytes);
         let cause = if class.object.is_some() { "has no provisioner" } else { "does not exist" };
         return Ok(Err(VolumeCheck::Failing(format!(
             "StorageClass {name:?} {cause}, and no PersistentVolume with that class and at least {size} is available"
@@ -196,7 +197,8 @@ fn places(volumes: &[PersistentVolume]) -> Vec<NodeSelectorTerm> {
 
 /// Returns the state of a check, or `None` if it must be repeated.
 async fn job_state(client: &Client, job: &Job, observed: &Observed) -> Result<Option<VolumeCheck>, ObserveError> {
-    let (name, namespace) = (job.name_any(), job.namespace().unwrap_or_default());
+    let name = job.name_any();
+    let namespace = job.namespace().unwrap_or_default();
     let selector = format!("batch.kubernetes.io/controller-uid={}", job.uid().unwrap_or_default());
     let pods = Api::<Pod>::namespaced(client.clone(), &namespace);
     let pods = pods.list(&ListParams::default().labels(&selector)).await.map_err(read_error("pods"))?;

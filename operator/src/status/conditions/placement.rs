@@ -48,7 +48,8 @@ pub(super) fn fault_tolerant(input: &StatusInput<'_>, health: &Health) -> Condit
     };
     let Quorums { n, r, w, .. } = ring.quorums;
     let quorum = if r.max(w) > n / 2 + 1 { "quorum" } else { "majority" };
-    let (domain, total) = (domain.noun(), ring.partitions.len());
+    let domain = domain.noun();
+    let total = ring.partitions.len();
     let message = format!(
         "losing {domain} {name} would leave {partitions} of {total} partitions without a {quorum}; {remedy}"
     );
@@ -65,7 +66,8 @@ fn quorum_remedy(Quorums { n, .. }: Quorums) -> String {
 
 /// Says how to stop one host or zone from storing too many replicas of a partition.
 fn placement_remedy(input: &StatusInput<'_>, ring: &Ring, domain: Domain) -> String {
-    let (n, tolerated) = (usize::from(ring.quorums.n), ring.quorums.tolerated_failures());
+    let n = usize::from(ring.quorums.n);
+    let tolerated = ring.quorums.tolerated_failures();
     let has_zones = input.cluster.spec.zones.as_ref().is_some_and(|zones| zones.topology_key != HOST_LABEL);
     let setting = match domain {
         Domain::Zone => (!has_zones).then(|| format!("set spec.zones.topologyKey to {ZONE_LABEL}")),
@@ -96,8 +98,9 @@ fn placement_remedy(input: &StatusInput<'_>, ring: &Ring, domain: Domain) -> Str
 pub(super) fn balanced(input: &StatusInput<'_>) -> ConditionValue {
     let condition = |is_true, reason, message| ConditionValue { type_: "Balanced", is_true, reason, message };
     let Some(ring) = input.ring else { return condition(false, "NoRing", "there is no usable ring".to_owned()) };
-    let (n, partitions, loads) =
-        (usize::from(ring.quorums.n), ring.partitions.len(), moves::target_replicas(ring));
+    let n = usize::from(ring.quorums.n);
+    let partitions = ring.partitions.len();
+    let loads = moves::target_replicas(ring);
     let members: Vec<_> = ring.members.iter().filter(|member| member.state != MemberState::Leaving).collect();
     let weights: usize = members.iter().map(|member| member.weight as usize).sum();
     let loads = members.iter().filter_map(|member| Some((member, *loads.get(&member.index)?)));
@@ -115,7 +118,9 @@ pub(super) fn balanced(input: &StatusInput<'_>) -> ConditionValue {
     else {
         return condition(true, "EvenShares", "hosts and zones do not limit the capacity of any pod".to_owned());
     };
-    let (name, percent, useful) = (&member.name, 100 * load / partitions, (n * partitions + load / 2) / load);
+    let name = &member.name;
+    let percent = 100 * load / partitions;
+    let useful = (n * partitions + load / 2) / load;
     let message = format!(
         "{name} stores {percent}% of the keys, because they were spread over {domains} {domain}s, so {pods} pods have the capacity of {useful}; for more capacity, scale out onto more {domain}s, or until each {domain} has equally many pods"
     );
