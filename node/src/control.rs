@@ -110,7 +110,8 @@ fn build_status(service: &ControlService, unreachable: &[Arc<Peer>]) -> NodeStat
     let leftovers = Leftovers::count(installed.as_deref(), &service.ring, &service.replica);
     let partition_bytes =
         installed.as_ref().map_or_else(Vec::new, |installed| serving_bytes(installed, &service.replica));
-    let (copy_progress, users) = (service.copier.progress(), service.acl.operator_users_report());
+    let copy_progress = service.copier.progress();
+    let users = service.acl.operator_users_report();
     let usage = service.replica.engine().usage();
     NodeStatus {
         cluster: uuid_bytes(service.ring.cluster()),

@@ -197,7 +197,8 @@ impl Cluster for Guest {
             SnapshotStep::Renew => Step::Renew,
             SnapshotStep::Release => Step::Release,
         };
-        let (cluster, incarnation) = (uuid_bytes(view.ring().cluster), uuid_bytes(incarnation));
+        let cluster = uuid_bytes(view.ring().cluster);
+        let incarnation = uuid_bytes(incarnation);
         let request =
             SnapshotRequest { cluster, incarnation, epoch: view.epoch(), id, step: step.into(), holds_writes };
         let reply = call(CALL_TIMEOUT, client.snapshot(request)).await.map_err(|error| error.to_string())?;

@@ -171,7 +171,8 @@ fn parse_ring(signed: &SignedRing) -> Option<Ring> {
 }
 
 fn is_empty(engine: &dyn Engine) -> Result<bool, EngineError> {
-    let (items_max, bytes_max) = (1, 1);
+    let items_max = 1;
+    let bytes_max = 1;
     for space in [Keyspace::Data, Keyspace::Hints, Keyspace::Slots] {
         if !engine.scan(space, &ScanRange::everything(), items_max, bytes_max)?.items.is_empty() {
             return Ok(false);

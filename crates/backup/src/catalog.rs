@@ -20,7 +20,8 @@ pub(crate) struct Catalog {
 impl Catalog {
     /// Reads a directory. Unless it `lists_files`, it has only the summary of each archive.
     pub(crate) async fn read(directory: &Location, lists_files: bool, now_ms: u64) -> Result<Self, Error> {
-        let (mut archives, mut unreadable_archives) = (Vec::new(), Vec::new());
+        let mut archives = Vec::new();
+        let mut unreadable_archives = Vec::new();
         for archive in Archive::all(directory).await? {
             let none = Corruption::default();
             match if lists_files { archive.inventory(&none).await } else { archive.summary().await } {
@@ -53,7 +54,8 @@ impl Catalog {
     async fn may_be_newest(&self, directory: &Location, backup: &str) -> Result<bool, Error> {
         let Some(newest) = self.histories.first() else { return Ok(true) };
         let modified_ms = directory.child(backup).last_modified_ms().await?;
-        let (modified, end) = (rfc3339(modified_ms), rfc3339(newest.end_ms()));
+        let modified = rfc3339(modified_ms);
+        let end = rfc3339(newest.end_ms());
         match newest.backups.first() {
             // A manifest has only whole seconds, so the files decide within the same second.
             Some(other) if modified == end && other.started_at == end => {

@@ -150,7 +150,8 @@ pub async fn create(
     };
     let manifest = resume_or_start(&*cluster, interrupted, new).await?;
     let after_loss = options.after_loss || manifest.after_loss;
-    let (run, lost_at) = (options.run.clone(), options.lost_at.clone().or(manifest.lost_at.clone()));
+    let run = options.run.clone();
+    let lost_at = options.lost_at.clone().or(manifest.lost_at.clone());
     let manifest = Manifest { data, attempt, run, name: name.clone(), after_loss, lost_at, ..manifest };
     tracing::info!(name, first_slot = manifest.next_slot, "starting a backup");
     if let Err(error) = remove_abandoned(destination, cluster_uid, now_ms).await {
@@ -259,7 +260,9 @@ async fn write_all(
     let manifest = prepare_cut(reader, Manifest { span_slots, ..manifest }).await?;
     manifest.write_unfinished(directory).await?;
     let checkpointed_files = manifest.files.len();
-    let (directory, file_bytes, recipient) = (directory.clone(), options.file_bytes, options.recipient);
+    let directory = directory.clone();
+    let file_bytes = options.file_bytes;
+    let recipient = options.recipient;
     let mut writer = Writer { directory, manifest, open: None, checkpointed_files, file_bytes, recipient };
     let registration_id = writer.manifest.registration;
     let work = cut::renew_during(reader, write_slots_with_retries(reader, &mut writer, cluster_bytes, progress));
@@ -281,7 +284,8 @@ async fn write_slots_with_retries(
     cluster_bytes: u64,
     progress: &Progress,
 ) -> Result<(), Error> {
-    let (mut attempts, mut resumed_at) = (0, writer.manifest.next_slot);
+    let mut attempts = 0;
+    let mut resumed_at = writer.manifest.next_slot;
     while let Err(error) = write_slots(reader, writer, cluster_bytes, progress).await {
         writer.abort().await;
         if error.is_permanent() {
@@ -325,7 +329,8 @@ async fn write_slots(
 ) -> Result<(), Error> {
     let slots_per_span = span_slots(cluster_bytes);
     let spans_max = if writer.manifest.attempt == 0 { SPANS_AHEAD } else { 1 };
-    let (mut ahead, mut next) = (VecDeque::new(), writer.manifest.next_slot);
+    let mut ahead = VecDeque::new();
+    let mut next = writer.manifest.next_slot;
     loop {
         while ahead.len() < spans_max && next < SLOTS {
             let last = next.saturating_add(slots_per_span - 1).min(SLOTS - 1);

@@ -183,12 +183,14 @@ async fn wait_for_members(reader: &Reader) -> Result<(Snapshots, Members), Error
 impl<F: Fn(&Members) -> bool> Plan<'_, F> {
     /// Executes the three steps, with the ring and the hints of `planned`. Returns `None` if too few members take part.
     pub(crate) async fn execute(&self, planned: &Snapshots) -> Option<(Snapshots, Taken)> {
-        let ([pause, take], mut holds) = (self.steps, 0);
+        let [pause, take] = self.steps;
+        let mut holds = 0;
         loop {
             let mut snapshots = Snapshots::new(planned.view.clone(), planned.cut.hints.clone());
             let paused = self.request(&snapshots, self.participants, pause, self.holds_max > 0).await;
             let may_hold = self.holds_max > 0 && paused.values().all(|(reply, _)| reply.supports_hold);
-            let (sent, paused) = (Instant::now(), members_of(&paused));
+            let sent = Instant::now();
+            let paused = members_of(&paused);
             let mut taken = Taken::new();
             if (self.is_enough)(&paused) {
                 taken = self.request(&snapshots, &paused, take, may_hold).await;

@@ -58,7 +58,8 @@ impl Deferred {
     /// Keeps an object if it must be deferred. Otherwise, returns it.
     pub(crate) fn defer(&mut self, stored_key: Bytes, object: Object) -> Option<(Bytes, Object)> {
         if let Some(key) = PageKey::from_stored(&stored_key) {
-            let (bytes, buffered) = (object.encoded_len(), self.buffer(object));
+            let bytes = object.encoded_len();
+            let buffered = self.buffer(object);
             self.pages.entry(key.collection_id).or_default().push(Page { key, bytes, buffered });
             return None;
         }
@@ -117,7 +118,8 @@ impl Deferred {
         batches: &Sender<B>,
     ) -> Result<Option<(ItemConverter, bool)>, String> {
         let Some((stored_key, object)) = self.collections.pop() else { return Ok(None) };
-        let (mut converter, mut missing) = (ItemConverter::new(now_ms), Vec::new());
+        let mut converter = ItemConverter::new(now_ms);
+        let mut missing = Vec::new();
         for page in object.iter().flat_map(referenced_collections).filter_map(|id| self.pages.get(&id)).flatten() {
             match &page.buffered {
                 Some(buffered) => converter.add_deferred(page.key.stored_key(), buffered.clone()),

@@ -84,7 +84,8 @@ fn parse_key(
 ) -> Result<Option<[u8; 32]>, Error> {
     let Some(text) = environment.get(variable) else { return Ok(None) };
     let mut keys = text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
-    let (first_key, extra_key_count) = (keys.next().unwrap_or_default(), keys.count());
+    let first_key = keys.next().unwrap_or_default();
+    let extra_key_count = keys.count();
     let decoded =
         bech32::decode(first_key).ok().filter(|(actual, _)| actual.as_str().eq_ignore_ascii_case(prefix));
     match decoded.and_then(|(_, key)| key.try_into().ok()) {

@@ -115,7 +115,8 @@ pub(crate) fn describe(error: &object_store::Error) -> String {
         return root_cause();
     };
     let mut words = request.split(['?', ' ']);
-    let (method, url) = (words.next().unwrap_or_default(), words.next().unwrap_or_default());
+    let method = words.next().unwrap_or_default();
+    let url = words.next().unwrap_or_default();
     // The request failed in transit, so there is no status or body.
     if response.starts_with("HTTP error") {
         return format!("{method} {url}: {}", root_cause());

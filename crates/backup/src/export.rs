@@ -45,8 +45,11 @@ pub async fn export(
     for file in &manifest.files {
         let location = directory.child(&file.name);
         let download = Download::start(download_whole(&location, file.bytes));
-        let (error_handle, (sender, mut chunks)) = (download.error_handle(), mpsc::channel(1));
-        let (file, identity, header) = (file.clone(), identity.cloned(), header.clone());
+        let error_handle = download.error_handle();
+        let (sender, mut chunks) = mpsc::channel(1);
+        let file = file.clone();
+        let identity = identity.cloned();
+        let header = header.clone();
         let reading = tokio::task::spawn_blocking(move || {
             read_verified(download, identity.as_ref(), &file, |input| {
                 send_contents(input, &header, &sender).map_err(|error| error.to_string())

@@ -242,7 +242,8 @@ impl Download {
                 }
             }
         });
-        let (chunk, failure) = (Bytes::new(), DownloadError::default());
+        let chunk = Bytes::new();
+        let failure = DownloadError::default();
         Self { chunks: receiver, chunk, sha: Context::new(&SHA256), bytes: 0, failure }
     }
 

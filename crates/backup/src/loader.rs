@@ -105,7 +105,8 @@ impl Loader {
             while writes.len() >= WRITES_IN_FLIGHT_MAX {
                 write_result(writes.join_next().await)?;
             }
-            let (store, progress) = (self.store.clone(), self.progress.clone());
+            let store = self.store.clone();
+            let progress = self.progress.clone();
             writes.spawn(async move { put(&*store, &item, mode, &progress).await.map(|()| drop(permit)) });
         }
         join_writes(&mut writes).await?;
@@ -158,7 +159,9 @@ impl Loader {
         let download = self.download(location, file_bytes);
         let error_handle = download.error_handle();
         let (sender, items) = ItemSender::new();
-        let (selection, now_ms, identity) = (self.selection.clone(), self.now_ms, self.identity.clone());
+        let selection = self.selection.clone();
+        let now_ms = self.now_ms;
+        let identity = self.identity.clone();
         let wanted = move |item: &Item| selection.contains(item.database, &item.key);
         let reading = tokio::task::spawn_blocking(move || match manifest_entry {
             None => read_items(download, now_ms, &wanted, &sender),
@@ -202,7 +205,8 @@ impl Loader {
     /// all files are restored.
     pub(crate) async fn finish_sync(&self, mut sync: SyncState) -> Result<(), Error> {
         self.delete_missing(&mut sync, SLOTS).await?;
-        let (mut current, mut wanted) = (std::mem::take(&mut sync.existing.libraries), sync.libraries);
+        let mut current = std::mem::take(&mut sync.existing.libraries);
+        let mut wanted = sync.libraries;
         current.sort_unstable();
         wanted.sort_unstable();
         if current == wanted {
@@ -343,7 +347,8 @@ pub(crate) async fn put_siblings(
     let key = Database::from_number(item.database).unwrap_or_default().stored_key(&item.key);
     let was_tried = AtomicBool::new(false);
     let put = || async {
-        let (current, now_ms) = (dataset::read_object(store, &key).await?, store.now_ms());
+        let current = dataset::read_object(store, &key).await?;
+        let now_ms = store.now_ms();
         let is_own = |value: &dynamo::object::Value| values.iter().any(|own| own.payload == value.payload);
         // An attempt that seemed to fail may have stored some of the values.
         let is_partial = was_tried.load(Relaxed) && current.current_siblings().all(is_own);

@@ -125,7 +125,8 @@ impl Location {
     /// Folds all files below this directory that are not empty, in any order. `add` receives the names of a file's directory and of the file.
     pub(crate) async fn fold_files<T: Default>(&self, add: impl Fn(&mut T, &str, &str)) -> Result<T, Error> {
         let fold = || async {
-            let (mut files, mut folded) = (self.store.list(Some(&self.path)), T::default());
+            let mut files = self.store.list(Some(&self.path));
+            let mut folded = T::default();
             while let Some(file) = files.try_next().await? {
                 let mut names = file.location.as_ref().rsplit('/');
                 if let (Some(name), Some(directory), 1..) = (names.next(), names.next(), file.size) {
@@ -212,10 +213,12 @@ impl Location {
         &self,
         size: u64,
     ) -> impl futures::Stream<Item = Result<Bytes, Error>> + Send + use<> {
-        let (store, path) = (self.store.clone(), self.path.clone());
+        let store = self.store.clone();
+        let path = self.path.clone();
         let starts = (0..size).step_by(PART_BYTES);
         let part = move |start: u64| {
-            let (store, path) = (store.clone(), path.clone());
+            let store = store.clone();
+            let path = path.clone();
             let range = start..size.min(start + PART_BYTES as u64);
             async move { Ok(retry(|| store.get_range(&path, range.clone())).await?) }
         };

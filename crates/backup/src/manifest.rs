@@ -111,7 +111,8 @@ impl Manifest {
     /// Creates the manifest of a backup that starts now.
     #[must_use]
     pub fn new(name: &str, cluster: Uuid, now_ms: u64) -> Self {
-        let (format, name) = (String::from(FORMAT), name.to_owned());
+        let format = String::from(FORMAT);
+        let name = name.to_owned();
         Self { format, name, cluster, started_at: rfc3339(now_ms), ..Self::default() }
     }
 
@@ -268,7 +269,8 @@ pub async fn verify(
         let location = directory.child(&file.name);
         let mut download = Download::start(download_whole(&location, file.bytes));
         let error_handle = download.error_handle();
-        let (expected, identity) = (file.clone(), identity.cloned());
+        let expected = file.clone();
+        let identity = identity.cloned();
         let read = tokio::task::spawn_blocking(move || {
             let discard = |from: &mut dyn Read| {
                 std::io::copy(from, &mut std::io::sink()).map(drop).map_err(|error| error.to_string())

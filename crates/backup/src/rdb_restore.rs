@@ -128,7 +128,9 @@ pub(crate) async fn prepare(
     if let Some(resumable) = resumable.filter(is_same_restore).filter(|_| !options.follow) {
         return Ok(PreparedRestore { source, marker: resumable.clone(), extra_keys: ExtraKeys::Keep });
     }
-    let (name, version, run) = (source.name().to_owned(), source.version(), options.run.clone());
+    let name = source.name().to_owned();
+    let version = source.version();
+    let run = options.run.clone();
     let new = RestoreMarker::new(url.to_owned(), run, store.now_ms());
     let mut marker = RestoreMarker { name, version, lineage: Some(lineage), ..new };
     let standby = resumable.and_then(|resumable| resumable.standby.as_ref());

@@ -234,7 +234,8 @@ impl Reader {
 
     /// Returns why some partition cannot be read, or `None` if all can.
     fn unreadable_reason(&self, view: &RingView) -> Option<String> {
-        let (ring, hints) = (view.ring(), self.hints.lock());
+        let ring = view.ring();
+        let hints = self.hints.lock();
         let mut choices = ring.partitions.iter().map(|placement| hints.choose(ring, placement));
         choices.find(|choice| !choice.is_enough())?;
         // A member is settled once it has responded, and has no hints from before the backup.
@@ -259,9 +260,11 @@ impl Reader {
         while next <= last {
             let (merged, end) = self.open(next, last).await?;
             let mut merged = merged.without_flushed(self.flush_times().await);
-            let (now_ms, level) = (self.cluster.now_ms(), self.view()?.ring().level);
-            let (mut batch, mut converter, mut deferred) =
-                (B::default(), ItemConverter::new(now_ms), Deferred::default());
+            let now_ms = self.cluster.now_ms();
+            let level = self.view()?.ring().level;
+            let mut batch = B::default();
+            let mut converter = ItemConverter::new(now_ms);
+            let mut deferred = Deferred::default();
             let mut moved = MovedValues::new(backup_number);
             let unreadable =
                 |why| Error::Cluster(format!("a key in hash slots {next} to {end} cannot be read: {why}"));
@@ -337,7 +340,8 @@ impl Reader {
             let end = u16::try_from(slots(partition, view.count()).end - 1).unwrap_or(last).min(last);
             let placement = view.placement(partition).ok_or_else(no_ring_error)?;
             let choice = cut.map_or(&*self.hints.lock(), |cut| &cut.hints).choose(view.ring(), placement);
-            let (mut exports, mut failures) = (Vec::new(), Vec::new());
+            let mut exports = Vec::new();
+            let mut failures = Vec::new();
             for &replica in &choice.replicas {
                 if exports.len() == choice.needed {
                     break;
@@ -354,7 +358,8 @@ impl Reader {
                 return Ok((MergedExports::new(view, exports, self.limiter.clone()), end));
             }
             if Instant::now() >= deadline {
-                let (got, needed) = (exports.len(), choice.needed);
+                let got = exports.len();
+                let needed = choice.needed;
                 if failures.is_empty() {
                     failures.push(String::from("the others are gone, or may lack acknowledged writes"));
                 }

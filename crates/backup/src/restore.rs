@@ -175,7 +175,8 @@ impl Restore<'_> {
 
     /// Fails if a restored database was flushed after the times `before`, because the counts of the report are then wrong.
     async fn check_flushes(&self, before: &[u64]) -> Result<(), Error> {
-        let (report, named) = (self.progress.report(), &self.options.databases);
+        let report = self.progress.report();
+        let named = &self.options.databases;
         let is_restored = |database: u8| match &report.plan[..] {
             [] => named.is_empty() || named.contains(&database),
             plan => plan.iter().any(|counts| counts.database == u64::from(database)),
@@ -193,7 +194,8 @@ impl Restore<'_> {
 
     /// Restores the data that the cluster lacks. Returns `None` if the restore was already done.
     async fn catch_up(&self) -> Result<Option<Reached>, Error> {
-        let (options, previous) = (self.options, read_marker(&*self.store).await?);
+        let options = self.options;
+        let previous = read_marker(&*self.store).await?;
         let mut resumable = previous
             .clone()
             .filter(|marker| !marker.is_done && (marker.run == options.run || options.may_replace));
@@ -206,7 +208,8 @@ impl Restore<'_> {
         if self.is_done(previous.as_ref()).await? {
             return Ok(None);
         }
-        let (mut is_following, mut obstacle) = (false, None);
+        let mut is_following = false;
+        let mut obstacle = None;
         if let Some(marker) = &mut resumable
             && self.continues_archive(marker).await?
         {
@@ -279,7 +282,8 @@ impl Restore<'_> {
         let purpose = Purpose::Standby { state: &state, is_following, is_promotion: !self.options.follow };
         let mut found = self.find(purpose).await?;
         if found.lacks_primary && marker.archive.is_some() && state.recovery_point().is_some() {
-            let (path, cluster) = (self.location.path(), state.cluster);
+            let path = self.location.path();
+            let cluster = state.cluster;
             let advice =
                 found.warning.unwrap_or_else(|| String::from("specify the same backup directory as before"));
             return Err(Error::Invalid(format!("{path} has no archive of cluster {cluster}; {advice}")));
@@ -386,7 +390,8 @@ impl Restore<'_> {
         previous: Option<&RestoreMarker>,
         resumable: Option<&RestoreMarker>,
     ) -> Result<Option<RestoreMarker>, Error> {
-        let (options, progress) = (self.options, self.progress);
+        let options = self.options;
+        let progress = self.progress;
         let prepared = prepare(&*self.store, self.url, source, (previous, resumable), options).await?;
         load((&self.cluster, &self.store), prepared, self.cluster.now_ms(), options, progress).await
     }

@@ -57,7 +57,8 @@ impl Retention {
             .filter(|last| !last.after_loss);
         let with_cut = candidates.iter().copied().filter(|backup| backup.cut.is_some());
         let spared = [latest(candidates.iter().copied()), latest(larger), latest(with_cut), before_loss];
-        let (mut days, mut plan) = (BTreeSet::new(), RetentionPlan { before_loss, ..RetentionPlan::default() });
+        let mut days = BTreeSet::new();
+        let mut plan = RetentionPlan { before_loss, ..RetentionPlan::default() };
         for (index, backup) in candidates.into_iter().enumerate() {
             let date = backup.started_at.get(.."YYYY-MM-DD".len());
             let is_last_of_day = days.insert(date) && days.len() <= self.days.unwrap_or(0);

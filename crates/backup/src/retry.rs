@@ -17,7 +17,8 @@ pub(crate) async fn with_retries<T, F>(attempt: impl Fn() -> F) -> Result<Result
 where
     F: Future<Output = Result<T, PutError>>,
 {
-    let (deadline, mut backoff) = (Instant::now() + RETRY_TIMEOUT, BACKOFF_MIN);
+    let deadline = Instant::now() + RETRY_TIMEOUT;
+    let mut backoff = BACKOFF_MIN;
     loop {
         match attempt().await {
             Ok(done) => return Ok(Ok(done)),

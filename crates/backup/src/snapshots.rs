@@ -122,7 +122,8 @@ pub(crate) async fn gather_within<T, F: Future<Output = Option<T>>>(
 ) -> BTreeMap<MemberIndex, T> {
     let mut pending: FuturesUnordered<_> =
         members.iter().map(|&member| request(member).map(move |response| (member, response))).collect();
-    let (mut responses, mut deadline) = (BTreeMap::new(), None);
+    let mut responses = BTreeMap::new();
+    let mut deadline = None;
     loop {
         if deadline.is_none() && is_enough(&responses) {
             deadline = Some(Instant::now() + straggler_timeout);

@@ -168,17 +168,20 @@ impl Cursor {
             self.read_block()?;
         }
         // The block is authenticated, so its lengths are valid.
-        let (key_length, value_length) = (self.block.get_u32() as usize, self.block.get_u32() as usize);
+        let key_length = self.block.get_u32() as usize;
+        let value_length = self.block.get_u32() as usize;
         Ok(Some((self.block.split_to(key_length), self.block.split_to(value_length))))
     }
 
     fn read_block(&mut self) -> io::Result<()> {
-        let (file, mut length) = (self.run.file.as_file(), [0; size_of::<u32>()]);
+        let file = self.run.file.as_file();
+        let mut length = [0; size_of::<u32>()];
         file.read_exact_at(&mut length, self.offset)?;
-        let (start, mut sealed) =
-            (self.offset + length.len() as u64, vec![0; u32::from_be_bytes(length) as usize]);
+        let start = self.offset + length.len() as u64;
+        let mut sealed = vec![0; u32::from_be_bytes(length) as usize];
         file.read_exact_at(&mut sealed, start)?;
-        let (end, mut block) = (start + sealed.len() as u64, Vec::new());
+        let end = start + sealed.len() as u64;
+        let mut block = Vec::new();
         let opened = self.run.key.open_in_place(nonce(self.offset), Aad::empty(), &mut sealed);
         GzDecoder::new(&*opened.map_err(cipher_error)?).read_to_end(&mut block)?;
         (self.offset, self.block) = (end, block.into());

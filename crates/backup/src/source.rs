@@ -107,7 +107,8 @@ pub(crate) async fn find(
     options: &RestoreOptions,
     now_ms: u64,
 ) -> Result<Found, Error> {
-    let ((directory, mut scope), until_ms) = (Scope::of(location), options.until_ms);
+    let (directory, mut scope) = Scope::of(location);
+    let until_ms = options.until_ms;
     let named = RdbFiles::at(location).await?;
     if until_ms.is_some() && (named.is_some() || scope == Scope::Backups) {
         let why = "only an archive can be restored to a time; specify the backup directory";

@@ -76,7 +76,8 @@ fn require_credentials(
 }
 
 fn s3(url: &str, environment: &BTreeMap<String, String>) -> Result<impl ObjectStore, String> {
-    let (mut builder, mut options) = (AmazonS3Builder::new().with_url(url), client_options(environment)?);
+    let mut builder = AmazonS3Builder::new().with_url(url);
+    let mut options = client_options(environment)?;
     for (key, value) in settings(environment, "AWS_") {
         match key {
             AmazonS3ConfigKey::Client(key) => options = options.with_config(key, value),
@@ -92,8 +93,8 @@ fn s3(url: &str, environment: &BTreeMap<String, String>) -> Result<impl ObjectSt
 }
 
 fn google(url: &str, environment: &BTreeMap<String, String>) -> Result<impl ObjectStore, String> {
-    let (mut builder, mut options) =
-        (GoogleCloudStorageBuilder::new().with_url(url), client_options(environment)?);
+    let mut builder = GoogleCloudStorageBuilder::new().with_url(url);
+    let mut options = client_options(environment)?;
     for (key, value) in settings(environment, "GOOGLE_") {
         match key {
             GoogleConfigKey::Client(key) => options = options.with_config(key, value),
@@ -112,7 +113,8 @@ fn google(url: &str, environment: &BTreeMap<String, String>) -> Result<impl Obje
 }
 
 fn azure(url: &str, environment: &BTreeMap<String, String>) -> Result<impl ObjectStore, String> {
-    let (mut builder, mut options) = (MicrosoftAzureBuilder::new().with_url(url), client_options(environment)?);
+    let mut builder = MicrosoftAzureBuilder::new().with_url(url);
+    let mut options = client_options(environment)?;
     for (key, value) in settings(environment, "AZURE_") {
         match key {
             AzureConfigKey::Client(key) => options = options.with_config(key, value),

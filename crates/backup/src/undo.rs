@@ -107,7 +107,8 @@ impl<'a> Undo<'a> {
 
     /// Waits for a recovery point with all writes so far, and returns the time of its cut.
     async fn next_recovery_point(&self, archive: &Archive, progress: &Progress) -> Result<u64, Error> {
-        let (after_ms, deadline) = (self.store.now_ms() + SKEW_MS, Instant::now() + self.options.wait_max);
+        let after_ms = self.store.now_ms() + SKEW_MS;
+        let deadline = Instant::now() + self.options.wait_max;
         progress
             .update(|report| report.message = format!("waiting until the current values are archived; {REMEDY}"));
         while Instant::now() < deadline {

@@ -34,10 +34,8 @@ fn format_restore(job: &JobStatus, from: &str, allow_skipped_keys: bool) -> anyh
         Some(keys @ 1..) => format!("; {keys} {description}"),
         _ => String::new(),
     };
-    let (kept, skipped) = (
-        count_clause(job.kept, "already existed and were left unchanged"),
-        count_clause(job.skipped, "could not be restored"),
-    );
+    let kept = count_clause(job.kept, "already existed and were left unchanged");
+    let skipped = count_clause(job.skipped, "could not be restored");
     // Prefer the name that the Job reports, because `from` may be just a directory or end in `latest`.
     let name = job.name.as_deref().filter(|name| !name.is_empty()).unwrap_or(from);
     let expired = count_clause(Some(job.plan.iter().map(|counts| counts.expired).sum()), "had expired since");
@@ -130,7 +128,9 @@ async fn run_with_id(
     kubernetes
         .annotate(cluster, REQUEST_ANNOTATION, Some(&json!({"id": id, "command": command}).to_string()))
         .await?;
-    let (started, mut last_progress, mut last_plan) = (Instant::now(), String::new(), None);
+    let started = Instant::now();
+    let mut last_progress = String::new();
+    let mut last_plan = None;
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         let resource = kubernetes.resource(cluster).await?;
@@ -178,7 +178,8 @@ fn request_id(resource: &Resource) -> Option<String> {
 
 /// Formats the progress of a Job as one line.
 pub fn format_progress(job: &JobStatus) -> String {
-    let (phase, message) = (job.phase, job.message.as_deref().unwrap_or_default());
+    let phase = job.phase;
+    let message = job.message.as_deref().unwrap_or_default();
     let keys = job.keys.map(|keys| match job.keys_total {
         Some(total) => format!(", {keys} of {total} keys"),
         None => format!(", {keys} keys"),

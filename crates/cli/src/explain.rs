@@ -12,7 +12,8 @@ const EVENTS_MAX: usize = 8;
 
 /// Describes the desired state, the actual state, their differences, and what the operator is waiting for.
 pub fn explain(resource: &Resource, ring: Option<&Ring>, events: &[ClusterEvent]) -> String {
-    let (spec, status) = (&resource.spec, &resource.status);
+    let spec = &resource.spec;
+    let status = &resource.status;
     let name = resource.metadata.name.as_deref().unwrap_or("?");
     let phase = status.phase.as_deref().unwrap_or("Pending");
     let mut text = format!("{name} is {phase}: {}.", describe_phase(phase));
@@ -46,7 +47,8 @@ pub fn explain(resource: &Resource, ring: Option<&Ring>, events: &[ClusterEvent]
         }
     }
     for condition in &status.conditions {
-        let (kind, is_true) = (condition.type_.as_str(), condition.status == "True");
+        let kind = condition.type_.as_str();
+        let is_true = condition.status == "True";
         let is_omitted = match kind {
             // `Ready` only repeats the phase and `Progressing`, unless it reports a problem with the volumes during hibernation.
             "Ready" => is_true || condition.reason != "Hibernated",
@@ -106,7 +108,8 @@ fn append_desired_state(text: &mut String, spec: &Spec, status: &KeyValueCluster
     match ring {
         None => text.push_str("; there is no ring yet."),
         Some(ring) => {
-            let (n, members) = (ring.quorums.n, ring.members.len());
+            let n = ring.quorums.n;
+            let members = ring.members.len();
             let _ = write!(text, "; the ring, at epoch {}, has {members} members and n = {n}.", ring.epoch);
         }
     }

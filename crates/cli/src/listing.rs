@@ -99,7 +99,8 @@ fn format_archive(archive: &Value) -> String {
         );
         for flush in elements(window, "flushes") {
             let databases: Vec<String> = elements(flush, "databases").map(Value::to_string).collect();
-            let (at, last_point) = (string_field(flush, "at"), flush["lastPoint"].as_str());
+            let at = string_field(flush, "at");
+            let last_point = flush["lastPoint"].as_str();
             let until = last_point.unwrap_or(at);
             let _ = match databases.len() {
                 DATABASES => write!(text, "\n    FLUSHALL, undone by --until {until}"),

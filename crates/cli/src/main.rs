@@ -118,7 +118,8 @@ async fn main() -> anyhow::Result<()> {
             Command::Ring { name } => show::ring(&kubernetes.ring(name).await?),
             Command::Moves { name } => show::moves(&kubernetes.ring(name).await?),
             Command::Explain { name } => {
-                let (resource, events) = (kubernetes.resource(name).await?, kubernetes.events(name).await?);
+                let resource = kubernetes.resource(name).await?;
+                let events = kubernetes.events(name).await?;
                 // A missing ring is not an error here: the explanation says that there is none yet.
                 kubernetes.with_context(&explain::explain(
                     &resource,

@@ -37,7 +37,8 @@ pub async fn report(kubernetes: &Kubernetes, name: &str) -> anyhow::Result<Strin
         }
         Err(error) => append_section(&mut text, "Ring", format!("{error:#}")),
     }
-    let (client, namespace) = (kubernetes.client(), kubernetes.namespace());
+    let client = kubernetes.client();
+    let namespace = kubernetes.namespace();
     let cluster_selector = ListParams::default().labels(&labels);
     append_list::<StatefulSet>(
         &mut text,
@@ -110,7 +111,8 @@ async fn append_logs(text: &mut String, pods: &Api<Pod>, pod: &Pod) {
 /// Returns the last [`LOG_BYTES_MAX`] bytes of a log. The API's `limitBytes` would return the first bytes instead.
 async fn log_tail(pods: &Api<Pod>, name: &str, params: &LogParams) -> anyhow::Result<String> {
     let mut stream = pin!(pods.log_stream(name, params).await?);
-    let (mut log, mut buffer) = (VecDeque::<u8>::new(), [0_u8; 8192]);
+    let mut log = VecDeque::<u8>::new();
+    let mut buffer = [0_u8; 8192];
     loop {
         let bytes = stream.read(&mut buffer).await?;
         if bytes == 0 {

@@ -63,7 +63,8 @@ pub fn outage(status: &KeyValueClusterStatus) -> Option<&str> {
 fn format_rebalance(rebalance: &RebalanceStatus) -> String {
     let RebalanceStatus { from, to, partitions_left, bytes_moved, bytes_total, .. } = rebalance;
     let nodes = if from == to { format!("among {to}") } else { format!("{from} -> {to}") };
-    let (eta, progress) = (or_dash(rebalance.eta.as_ref()), progress_bar(rebalance));
+    let eta = or_dash(rebalance.eta.as_ref());
+    let progress = progress_bar(rebalance);
     format!(
         "\nrebalance {nodes} nodes: {partitions_left} partitions left, {bytes_moved} of {bytes_total} bytes moved, eta {eta}\n{progress}"
     )
@@ -100,8 +101,10 @@ pub fn ring(ring: &Ring) -> String {
             MemberState::Leaving => "leaving",
         };
         let owns = owners.iter().filter(|&&owner| owner == member.index).count();
-        let (zone, holds) = (member.zone.as_deref().unwrap_or("-"), ring.assigned_partitions(member.index));
-        let (name, address) = (&member.name, &member.client_address);
+        let zone = member.zone.as_deref().unwrap_or("-");
+        let holds = ring.assigned_partitions(member.index);
+        let name = &member.name;
+        let address = &member.client_address;
         let _ = write!(text, "\n{name:<24} {state:<8} {zone:<12} {owns:>6} {holds:>6}  {address}");
     }
     text
@@ -118,8 +121,8 @@ pub fn moves(ring: &Ring) -> String {
     );
     for (partition, placement) in ring.partitions.iter().enumerate() {
         let Some(pending) = &placement.pending else { continue };
-        let (serving, not_serving) =
-            (member_names(ring, &placement.preference), member_names(ring, &pending.list));
+        let serving = member_names(ring, &placement.preference);
+        let not_serving = member_names(ring, &pending.list);
         let since = placement.epoch;
         let _ = match pending.phase {
             Phase::Filling => {

@@ -115,7 +115,8 @@ async fn prepare(
     options: Options,
     progress: &Progress,
 ) -> Result<Option<PreparedMigration>, Error> {
-    let (from, previous_marker) = (format!("redis://{}", source_config.address), read_marker(store).await?);
+    let from = format!("redis://{}", source_config.address);
+    let previous_marker = read_marker(store).await?;
     let Options { overwrite, may_replace, run, .. } = options;
     let may_overwrite = overwrite || may_replace && previous_marker.as_ref().is_some_and(|marker| !marker.is_done);
     let marker_of_same_source = previous_marker.filter(|marker| marker.from == from);

@@ -47,7 +47,8 @@ impl Libraries {
         if self.synchronized_at.is_some_and(|at| at.elapsed() < POLL_INTERVAL) {
             return Ok(Ok(()));
         }
-        let (mut codes, mut unreadable) = (BTreeSet::new(), Vec::new());
+        let mut codes = BTreeSet::new();
+        let mut unreadable = Vec::new();
         for link in source.links() {
             match read(link).await? {
                 Ok(found) => codes.extend(found),

@@ -21,7 +21,8 @@ pub struct SkippedKeys {
 impl SkippedKeys {
     /// Records that a key was skipped.
     pub fn insert(&mut self, key: Key, why: &str) {
-        let (was_tracked, description) = (self.remove(&key), Skipped::describe(&key, why));
+        let was_tracked = self.remove(&key);
+        let description = Skipped::describe(&key, why);
         if !was_tracked && self.logged < LOGGED_KEYS_MAX {
             self.logged += 1;
             tracing::warn!("skipped {description}");

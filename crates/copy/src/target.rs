@@ -76,7 +76,8 @@ pub async fn write(
     };
     // Each entry of `to_write` has the key, the source's value, and the cluster's value if that is known.
     let unread = unread.into_iter().map(|(key, incoming)| (key, incoming, None));
-    let (mut outcomes, mut to_write) = (Vec::new(), unread.collect::<Vec<_>>());
+    let mut outcomes = Vec::new();
+    let mut to_write = unread.collect::<Vec<_>>();
     for ((key, incoming), current) in to_read.into_iter().zip(current) {
         match incoming {
             SourceValue::Unsupported(why) if current == Ok(None) => {

@@ -51,7 +51,8 @@ impl Bundle {
         validity: Duration,
     ) -> Result<Self, PkiError> {
         let IssuedCertificate { certificate, key } = authority.issue(subject, now, validity)?;
-        let (authorities, ring_keys) = (authority.certificate().to_owned(), format!("{}\n", signer.public_key()));
+        let authorities = authority.certificate().to_owned();
+        let ring_keys = format!("{}\n", signer.public_key());
         Ok(Self { authorities, certificate, key, ring_keys })
     }
 

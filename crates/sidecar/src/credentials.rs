@@ -54,7 +54,8 @@ impl Credentials {
     /// # Errors
     /// Fails if a file is missing or unreadable, and no settings have worked yet.
     pub fn settings(&self) -> anyhow::Result<ConnectSettings> {
-        let (current, last_good) = (self.read(), self.last_good.lock().clone());
+        let current = self.read();
+        let last_good = self.last_good.lock().clone();
         let Some(last_good) = last_good else { return current };
         let Ok(mut settings) = current else { return Ok(last_good) };
         if let Some(login) = last_good.logins.first() {

@@ -148,7 +148,8 @@ impl Sidecar {
             match accepted {
                 Ok(application) if connections.len() < self.connections_max => {
                     self.metrics.accepted.inc();
-                    let (pool, router) = (self.pool.clone(), self.router.clone());
+                    let pool = self.pool.clone();
+                    let router = self.router.clone();
                     connections.spawn(async move { relay::serve(application, &pool, &router).await });
                 }
                 Ok(application) => {

@@ -90,8 +90,8 @@ impl NodeConnection {
             self.stream.write_all(setup_requests).await?;
             self.stream.flush().await?;
             // A temporary session parses the replies, and retains only the setup requests that succeed.
-            let (mut replayed, mut buffer) =
-                (Session::new(&ReplayBudget::new(usize::MAX), Instant::now()), [0; 1024]);
+            let mut replayed = Session::new(&ReplayBudget::new(usize::MAX), Instant::now());
+            let mut buffer = [0; 1024];
             replayed.record_requests(setup_requests, Instant::now());
             while replayed.is_waiting() {
                 let bytes = self.stream.read(&mut buffer).await?;
@@ -278,7 +278,8 @@ impl ConnectionPool {
     }
 
     fn avoid_address(&self, address: SocketAddr) {
-        let (mut avoided, now) = (self.avoided.lock(), Instant::now());
+        let mut avoided = self.avoided.lock();
+        let now = Instant::now();
         avoided.retain(|_, until| *until > now);
         avoided.insert(address, now + AVOID_DURATION);
     }

@@ -40,7 +40,8 @@ const READ_BYTES: usize = 8 << 10;
 pub async fn serve(mut application: TcpStream, pool: &ConnectionPool, router: &Arc<Router>) -> bool {
     let _ = application.set_nodelay(true);
     let session = Mutex::new(Session::new(&pool.budget, Instant::now()));
-    let (mut all_served, mut timeout) = (true, NODE_TIMEOUT);
+    let mut all_served = true;
+    let mut timeout = NODE_TIMEOUT;
     // A subscriber's previous node keeps counting it until this connection is closed.
     let mut previous_node = None;
     // Connect to a node only for a subscriber, when a request is unanswered, or when the application has sent a new one.
@@ -136,7 +137,8 @@ async fn connect(
     session: &Mutex<Session>,
     setup_error: &mut Option<String>,
 ) -> Option<NodeConnection> {
-    let (resume_request, mut refusals) = (session.lock().resume_request(), 0);
+    let resume_request = session.lock().resume_request();
+    let mut refusals = 0;
     while refusals < RESUME_ATTEMPTS_MAX {
         // A pooled connection may lead to the node that shuts down.
         let mut node = if resume_request.is_some() { pool.connect_new().await } else { pool.connect().await };
@@ -177,7 +179,8 @@ enum StopReason {
 /// Executes the session's unanswered write on a borrowed connection. Returns whether the session can continue on its own node. If
 /// the borrowed connection has ended gracefully, the write is still unanswered, and that node executes it.
 async fn execute_write(mut writer: Writer, application: &mut TcpStream, session: &Mutex<Session>) -> bool {
-    let (node, (_, mut replies)) = (&mut writer.node.stream, application.split());
+    let node = &mut writer.node.stream;
+    let (_, mut replies) = application.split();
     let mut buffer = session.lock().unanswered_requests(Instant::now());
     let exchange = async {
         node.write_all(&buffer).await?;
@@ -290,7 +293,8 @@ async fn forward_requests(
             break;
         }
         let reads = {
-            let (mut session, now) = (session.lock(), Instant::now());
+            let mut session = session.lock();
+            let now = Instant::now();
             let reads = session.routable_reads(&buffer, routing.user.as_ref());
             let may_route_write = routing.router.routes_writes && reads.is_none();
             let write = may_route_write.then(|| session.routable_write(&buffer, routing.user.as_ref())).flatten();

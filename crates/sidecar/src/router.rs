@@ -106,7 +106,8 @@ impl Router {
 
     /// Sends reads until one has no open link. Returns the slot and the size of each sent request, with its reply.
     fn send(self: &Arc<Self>, settings: &RoutingSettings, reads: Vec<Read>) -> Vec<(u16, usize, PendingReply)> {
-        let (state, now) = (&mut *self.state.lock(), Instant::now());
+        let state = &mut *self.state.lock();
+        let now = Instant::now();
         self.refresh_if_due(state, reads.len(), now);
         let reply_bytes_max = REPLIES_BYTES_MAX / reads.len().max(1);
         let send = |Read { slot, request }| {

@@ -59,7 +59,8 @@ pub struct Dispatcher {
 impl Dispatcher {
     /// Creates the services of a node. It starts no background tasks.
     pub(crate) fn new(parts: NodeParts) -> Arc<Self> {
-        let (pubsub, key_counter) = (Arc::new(PubSub::new(&parts)), Arc::new(KeyCounter::new(&parts)));
+        let pubsub = Arc::new(PubSub::new(&parts));
+        let key_counter = Arc::new(KeyCounter::new(&parts));
         Arc::new(Self {
             coordinator: parts.coordinator.clone(),
             client_lists: ClientLists::new(&parts),
@@ -310,9 +311,8 @@ impl KeyValue for Dispatcher {
     }
 
     fn has_sick_replica(&self, key: &[u8]) -> bool {
-        let (Some(installed), ranking) = (self.parts.ring.load(), self.parts.peers.ranking()) else {
-            return false;
-        };
+        let Some(installed) = self.parts.ring.load() else { return false };
+        let ranking = self.parts.peers.ranking();
         installed.placement(installed.view.token(key)).preference.iter().any(|&member| ranking.is_unfit(member))
     }
 

@@ -68,7 +68,8 @@ impl Dispatcher {
 
     /// Executes a request that concerns subscribers.
     async fn execute_for_subscribers(&self, operation: Operation) -> Result<reply::Result, reply::Result> {
-        let (pubsub, events) = (&self.pubsub, &self.keyspace_events);
+        let pubsub = &self.pubsub;
+        let events = &self.keyspace_events;
         let node = |bytes: &Bytes| uuid_from("node", bytes).map_err(invalid_request);
         Ok(match operation {
             Operation::Messages(batch) => {
@@ -107,7 +108,8 @@ impl Dispatcher {
         caller: Caller,
     ) -> Result<Handled, reply::Result> {
         let coordinator @ Coordinator { quorum, transactions } = &self.coordinator;
-        let (token, replica) = (ring.view.token(&key), &self.parts.replica);
+        let token = ring.view.token(&key);
+        let replica = &self.parts.replica;
         // Long-running operations are boxed to keep this future small.
         let response = match operation {
             Some(Operation::RevokeLeases(_)) => {

@@ -84,7 +84,8 @@ impl<'a> Announcer<'a> {
 
     async fn follow(&mut self, section: Section, owned: &OwnedSlots, now_ms: u64) -> Result<(), EngineError> {
         let Collector { replica, broker, announced_expiries, dead_keys, stats, .. } = self.collector;
-        let (cursor, is_expiry) = (&mut self.cursors[section as usize], section == Section::Expiring);
+        let cursor = &mut self.cursors[section as usize];
+        let is_expiry = section == Section::Expiring;
         let watermarks = if is_expiry { announced_expiries } else { &self.announced_deletions };
         cursor.start_cycle(replica, owned, now_ms.saturating_sub(EVENT_AGE_MAX_MS), now_ms);
         while let Some(entries) = cursor.next_batch(replica).await? {

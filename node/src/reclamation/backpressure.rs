@@ -67,13 +67,15 @@ impl Backpressure {
 
     /// Records the state of the local disk. Must be called periodically, because it also renews and expires requests.
     pub(super) fn update(&self, is_nearly_full: bool) {
-        let (now, mut state) = (Instant::now(), self.state.lock());
+        let now = Instant::now();
+        let mut state = self.state.lock();
         let is_request_due = state.update(is_nearly_full, now);
         self.is_active.store(state.is_active(now), Relaxed);
         drop(state);
         if is_request_due {
             for peer in self.peers.all().into_iter().filter(|peer| peer.is_up()) {
-                let (no_key, no_placement_epoch) = (Bytes::new(), 0);
+                let no_key = Bytes::new();
+                let no_placement_epoch = 0;
                 // Ignore errors and the reply: the request is sent again after `RENEWAL_INTERVAL`.
                 let _ = peer.send(no_key, no_placement_epoch, Operation::DelayWrites(DelayWrites {}), drop);
             }

@@ -183,7 +183,8 @@ impl Collector {
     #[must_use]
     pub fn blockage(&self) -> Option<Blockage> {
         let (since, [all_before, dead_before]) = (*self.blocked_since.lock())?;
-        let (duration, [all, dead]) = (since.elapsed(), self.sizes());
+        let duration = since.elapsed();
+        let [all, dead] = self.sizes();
         // A drop in live data must not hide that the tombstones keep growing.
         let growth_bytes = all.saturating_sub(all_before).max(dead.saturating_sub(dead_before));
         // Compaction frees the engine's own garbage before the disk is full.
@@ -212,7 +213,8 @@ impl Collector {
     /// Returns the size of all objects and their index, and an estimate of the tombstones' share of it. Excludes hints, which stop
     /// growing at their limit.
     fn sizes(&self) -> [u64; 2] {
-        let (counters, index_bytes) = (&self.replica.summary.counters, self.replica.engine().usage().index_bytes);
+        let counters = &self.replica.summary.counters;
+        let index_bytes = self.replica.engine().usage().index_bytes;
         let total = counters.total();
         let all = total.bytes + total.items * size_of::<Token>() as u64 + index_bytes;
         [all, counters.dead(0..usize::from(SLOTS)) * TOMBSTONE_BYTES]
@@ -262,8 +264,9 @@ impl Collector {
 
     /// Returns the slots for which this node is the first [reachable](Self::reachable_members) replica.
     pub(super) fn owned_slots(&self, installed: &InstalledRing) -> OwnedSlots {
-        let (ring, up, ranking) =
-            (installed.view.ring(), self.reachable_members(installed), self.leader.peers.ranking());
+        let ring = installed.view.ring();
+        let up = self.reachable_members(installed);
+        let ranking = self.leader.peers.ranking();
         let owned = (0u32..).zip(&ring.partitions).filter(|(_, placement)| {
             let first = ranking.first(&placement.preference, |member| up.contains(&member));
             first.is_some() && first == installed.me

@@ -127,8 +127,8 @@ impl<'a> DueScanner<'a> {
     async fn scan(&mut self, pass: &Pass<'_>, slot: u16) -> Result<(), EngineError> {
         let collector = self.collector;
         let flush_version = collector.replica.flushes.version();
-        let (mut reader, mut findings) =
-            (SlotReader::new(&collector.replica, slot, &mut self.budget), Findings::default());
+        let mut reader = SlotReader::new(&collector.replica, slot, &mut self.budget);
+        let mut findings = Findings::default();
         // `tracked` lists the slots that must be rescanned after a restart, because their pending work is recorded only in memory.
         // The slot is added back below if the scan finds such work.
         collector.tracked.remove(slot);
@@ -175,8 +175,10 @@ impl<'a> DueScanner<'a> {
 
     /// Finds obsolete version-vector entries, expired hash fields, and the records of transfers.
     fn inspect_live(&mut self, pass: &Pass<'_>, item: &ScannedObject, findings: &mut Findings) {
-        let (collector, Pass { installed, now_ms }) = (self.collector, pass);
-        let (ScannedObject { key, object, .. }, slot) = (item, item.token.slot());
+        let collector = self.collector;
+        let Pass { installed, now_ms } = pass;
+        let ScannedObject { key, object, .. } = item;
+        let slot = item.token.slot();
         let schedule_scan = |at_ms: u64| {
             let earliest_ms =
                 if is_moving(installed, slot) { now_ms + MOVING_RESCAN_INTERVAL_MS } else { IMMEDIATELY };
@@ -209,7 +211,8 @@ impl<'a> DueScanner<'a> {
     /// Marks the slots whose replicas have changed since the last pass, so that they are scanned for unused pages. A slot's previous
     /// owner may have found such pages and not swept them.
     fn mark_rebalanced_slots(&mut self, installed: &InstalledRing, owned: &OwnedSlots) {
-        let (collector, view) = (self.collector, &installed.view);
+        let collector = self.collector;
+        let view = &installed.view;
         let Some(last_epoch) = self.epoch.replace(view.epoch()).filter(|&epoch| epoch < view.epoch()) else {
             return;
         };
@@ -240,8 +243,10 @@ impl<'a> DueScanner<'a> {
     }
 
     async fn scan_pages(&mut self, installed: &InstalledRing, slot: u16) -> Result<(), EngineError> {
-        let (replica, budget) = (&self.collector.replica, &mut self.pages_budget);
-        let (mut reader, mut pages) = (SlotReader::new(replica, slot, budget), Pages::default());
+        let replica = &self.collector.replica;
+        let budget = &mut self.pages_budget;
+        let mut reader = SlotReader::new(replica, slot, budget);
+        let mut pages = Pages::default();
         while let Some(batch) = reader.next_batch(budget).await? {
             batch.iter().try_for_each(|item| pages.add(replica, &installed.view, item))?;
         }

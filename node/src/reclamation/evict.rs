@@ -130,7 +130,8 @@ impl Evictor {
     }
 
     async fn evict_excess(&self, store: &dyn KeyValue, shutdown: &CancellationToken) {
-        let (mut cursor, mut unswept) = (None::<Bytes>, Vec::<Unswept>::new());
+        let mut cursor = None::<Bytes>;
+        let mut unswept = Vec::<Unswept>::new();
         while !shutdown.is_cancelled() {
             self.replica.data.prefetch(unswept.iter().map(|evicted| evicted.first_page.stored_key())).await;
             unswept
@@ -145,7 +146,8 @@ impl Evictor {
                 Some((policy, installed)) => {
                     // Start at a random token, so that replicas of the same keys rarely choose the same keys to evict.
                     let random_token = || Bytes::copy_from_slice(&store.random_number().to_be_bytes());
-                    let (started, cursor) = (Instant::now(), cursor.get_or_insert_with(random_token));
+                    let started = Instant::now();
+                    let cursor = cursor.get_or_insert_with(random_token);
                     let sample = shutdown.run_until_cancelled(self.sample(&installed, policy, cursor)).await;
                     let Some(sample) = sample else { return };
                     // Back off after a full scan that found no candidates.
@@ -194,7 +196,8 @@ impl Evictor {
         // A tombstone is not collected before the time of its eviction, so that time must not come from a clock that is ahead.
         let now_ms =
             self.replica.clock.now_ms().saturating_sub(self.peers.clock_status().ahead_ms.max(0).unsigned_abs());
-        let (mut to_delete, mut to_shrink) = (Vec::new(), Vec::new());
+        let mut to_delete = Vec::new();
+        let mut to_shrink = Vec::new();
         for candidate in &candidates {
             match &candidate.method {
                 Method::Transaction(version) => to_delete.push((candidate, version)),
@@ -208,7 +211,8 @@ impl Evictor {
         let (deleted, shrunk) = tokio::join!(delete(store, to_delete), self.shrink(store, installed, to_shrink));
         self.evicted.fetch_add((deleted.len() + shrunk.len()) as u64, Relaxed);
         for candidate in deleted.iter().chain(&shrunk) {
-            let (bytes, since) = (candidate.page_bytes, Instant::now());
+            let bytes = candidate.page_bytes;
+            let since = Instant::now();
             unswept.extend(candidate.first_page.map(|first_page| Unswept { first_page, bytes, since }));
         }
         deleted.len() + shrunk.len() > 0
@@ -239,8 +243,9 @@ impl Evictor {
 
     fn space(&self, policy: Eviction) -> Option<CacheSpace> {
         let engine = self.replica.engine();
-        let (counters, usage, free_bytes) =
-            (&self.replica.summary.counters, engine.usage(), engine.disk().ok()?.bytes_free);
+        let counters = &self.replica.summary.counters;
+        let usage = engine.usage();
+        let free_bytes = engine.disk().ok()?.bytes_free;
         let capacity_bytes =
             usage.capacity_bytes.unwrap_or(free_bytes).min(policy.volume_bytes.unwrap_or(u64::MAX));
         let stored_bytes = counters.total().bytes;

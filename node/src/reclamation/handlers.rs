@@ -213,7 +213,8 @@ async fn settle(installed: &InstalledRing, replica: &Replica, peers: &Peers) -> 
 
 /// Executes the `Remove` stage. Returns the positions of the dead objects that this replica could not remove.
 async fn remove(installed: &InstalledRing, replica: &Replica, objects: &[DeadObject]) -> Result<Vec<u32>, Status> {
-    let (mut refused, mut removals) = (Vec::new(), Vec::new());
+    let mut refused = Vec::new();
+    let mut removals = Vec::new();
     for (position, object) in (0u32..).zip(objects) {
         yield_periodically(position).await;
         let token = installed.view.token(&object.key);
@@ -248,7 +249,8 @@ async fn shrink(installed: &InstalledRing, replica: &Replica, objects: &[DeadObj
     if installed.view.ring().level < DATA_LEVEL_SHRINKING {
         return Err(Status::failed_precondition("the data level does not allow shrinking"));
     }
-    let (mut refused, mut commits) = (Vec::new(), Vec::new());
+    let mut refused = Vec::new();
+    let mut commits = Vec::new();
     for (position, object) in (0u32..).zip(objects) {
         yield_periodically(position).await;
         let storage_key = storage_key(installed.view.token(&object.key), &object.key);

@@ -284,7 +284,8 @@ impl Leader {
 
 /// Returns how many delegations, counted from the front, fit into one attempt. The result is at least 1.
 fn count_fitting(delegations: &[Delegation]) -> usize {
-    let (mut objects, mut bytes) = (0, 0);
+    let mut objects = 0;
+    let mut bytes = 0;
     let fits = |delegation: &&Delegation| {
         objects += delegation.objects.len();
         bytes += keys_bytes(&delegation.objects);

@@ -56,7 +56,8 @@ impl Removals {
 
     /// Returns one batch of the entries of expired keys that the removal loop has yet to process.
     pub async fn next_expired(&self, replica: &Replica) -> Result<Vec<IndexEntry>, EngineError> {
-        let (from_ms, until_ms) = (self.expired.lock().unvisited_from_ms, replica.clock.now_ms() + 1);
+        let from_ms = self.expired.lock().unvisited_from_ms;
+        let until_ms = replica.clock.now_ms() + 1;
         Ok(read_batch(replica, Section::Expiring.range(from_ms, until_ms)).await?.0)
     }
 
@@ -75,7 +76,8 @@ impl Removals {
                 *by_slot.entry(entry.token.slot()).or_default() += 1;
             }
         }
-        let (last_flush, expired) = (replica.flushes.last_flush_version(database), self.expired.lock());
+        let last_flush = replica.flushes.last_flush_version(database);
+        let expired = self.expired.lock();
         for (&(slot, counted), &blocked) in &expired.by_slot {
             if counted == database && expired.flush >= last_flush && is_selected(slot) {
                 // Both counts may include the same keys.

@@ -154,7 +154,8 @@ impl<'a> Remover<'a> {
 
     /// Whether an entry's object may be removed or shrunk, or is needed to decide whether the key counts as expired.
     fn needs_object(&self, pass: &Pass<'_>, entry: &IndexEntry) -> bool {
-        let (replica, slot) = (&self.collector.replica, entry.token.slot());
+        let replica = &self.collector.replica;
+        let slot = entry.token.slot();
         !pass.is_blocked(slot)
             || entry.position.section == Section::Expiring
                 && (pass.may_shrink()
@@ -164,8 +165,12 @@ impl<'a> Remover<'a> {
 
     async fn visit(&mut self, pass: &mut Pass<'_>, entry: IndexEntry) -> Result<(), EngineError> {
         let Collector { replica, removals, announced_expiries, .. } = self.collector;
-        let (section, at_ms, slot) = (entry.position.section, entry.position.at_ms, entry.token.slot());
-        let (key, token, digest) = (entry.key(), entry.token, replica.data.indexed_digest(&entry)?);
+        let section = entry.position.section;
+        let at_ms = entry.position.at_ms;
+        let slot = entry.token.slot();
+        let key = entry.key();
+        let token = entry.token;
+        let digest = replica.data.indexed_digest(&entry)?;
         let units = LOOKUP_UNITS + scan_cost(digest.map_or(0, |digest| digest.stats.bytes()));
         self.cursors[section as usize].1.charge(units).await;
         let Some(Digest { hash, stats }) = digest.filter(|_| pass.installed.view.token(key) == token) else {

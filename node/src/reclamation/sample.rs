@@ -86,8 +86,13 @@ impl Sample {
         order: EvictionOrder,
         cursor: &mut Bytes,
     ) -> Result<Self, EngineError> {
-        let (start, now_ms, level) = (cursor.clone(), replica.clock.now_ms(), installed.view.ring().level);
-        let (mut sample, mut read_bytes, mut has_wrapped, mut last_slot) = (Self::default(), 0, false, None);
+        let start = cursor.clone();
+        let now_ms = replica.clock.now_ms();
+        let level = installed.view.ring().level;
+        let mut sample = Self::default();
+        let mut read_bytes = 0;
+        let mut has_wrapped = false;
+        let mut last_slot = None;
         loop {
             let range =
                 ScanRange { after: Some(cursor.clone()).filter(|key| !key.is_empty()), ..ScanRange::everything() };
@@ -180,7 +185,8 @@ impl Sample {
 
     /// Raises the rank of each candidate to the time of its last read. A read that only this node has seen counts too.
     pub async fn rank_by_reads(&mut self, collector: &Collector, installed: &InstalledRing) {
-        let (up, replicas) = (collector.reachable_members(installed), collector.leader.peers.ranking());
+        let up = collector.reachable_members(installed);
+        let replicas = collector.leader.peers.ranking();
         let mut by_first_replica = BTreeMap::<Option<MemberIndex>, Vec<&mut Candidate>>::new();
         for candidate in &mut self.candidates {
             let list = &installed.placement(slot_token(candidate.token.slot())).preference;
@@ -191,7 +197,8 @@ impl Sample {
         }
         let ranking = by_first_replica.into_iter().map(|(member, candidates)| async move {
             let tokens = candidates.iter().map(|candidate| candidate.token.0).collect();
-            let (remote_ms, replica) = (idle_times_ms(collector, member, tokens).await, &collector.replica);
+            let remote_ms = idle_times_ms(collector, member, tokens).await;
+            let replica = &collector.replica;
             let now_ms = replica.clock.now_ms();
             for (at, candidate) in candidates.into_iter().enumerate() {
                 let local_ms = replica.observers.last_reads.idle_ms(candidate.token);
@@ -223,7 +230,8 @@ impl Sample {
 /// Asks a peer how long ago keys were read. Returns nothing if `member` is this node, or does not respond.
 async fn idle_times_ms(collector: &Collector, member: Option<MemberIndex>, tokens: Vec<u64>) -> Vec<u64> {
     let Some(peer) = member.and_then(|member| collector.leader.peers.by_index(member)) else { return Vec::new() };
-    let (no_key, no_placement_epoch) = (Bytes::new(), 0);
+    let no_key = Bytes::new();
+    let no_placement_epoch = 0;
     let request = peer.request(no_key, no_placement_epoch, Operation::GetIdleTimes(GetIdleTimes { tokens }));
     match tokio::time::timeout(IDLE_TIMES_TIMEOUT, request).await {
         Ok(Ok(reply::Result::IdleTimes(times))) => times.idle_ms,

@@ -55,7 +55,8 @@ impl Collector {
         objects: &[DeadObject],
         is_selected: impl Fn(&DeadObject) -> bool,
     ) -> Vec<Shrunk> {
-        let (up, ranking) = (self.reachable_members(installed), self.leader.peers.ranking());
+        let up = self.reachable_members(installed);
+        let ranking = self.leader.peers.ranking();
         let reachable_replicas = |object: &DeadObject| {
             let mut replicas = ranking.order(&installed.placement(installed.view.token(&object.key)).replicas());
             replicas.retain(|member| up.contains(member) && is_selected(object));
@@ -86,7 +87,8 @@ impl Collector {
         let on_member = async |requests: &[(MemberIndex, usize)]| {
             let Some(member) = installed.view.member(requests[0].0) else { return Vec::new() };
             let objects: Vec<DeadObject> = requests.iter().map(|&(_, at)| objects[at].clone()).collect();
-            let (mut positions, mut shrunk) = (requests.iter().map(|&(_, at)| at), Vec::new());
+            let mut positions = requests.iter().map(|&(_, at)| at);
+            let mut shrunk = Vec::new();
             let timeout =
                 if self.leader.peers.ranking().is_unfit(member.index) { unfit_timeout } else { CALL_TIMEOUT };
             for batch in batches(&objects) {

@@ -121,8 +121,8 @@ impl Sweeper {
                 if !self.collector.leader.peers.is_time_confirmed().await {
                     return Err("the clock is not confirmed".into());
                 }
-                let (started, program) =
-                    (Instant::now(), expire_program(key.clone(), self.store.broker().events.has_subscribers()));
+                let started = Instant::now();
+                let program = expire_program(key.clone(), self.store.broker().events.has_subscribers());
                 let reply = self.transact(vec![key.clone()], program, *read_bytes).await?;
                 self.store.publish_keyspace_events(&expiry_events(reply.clone()));
                 if has_more_expired_fields(reply) {

@@ -144,7 +144,8 @@ struct Queued {
 impl SweepQueue {
     /// Queues a sweep, and returns whether it is new. If the queue is full, it returns the sweep as the error.
     pub(super) fn push(&self, slot: u16, sweep: Sweep) -> Result<bool, Sweep> {
-        let (mut state, id) = (self.state.lock(), sweep.id(slot));
+        let mut state = self.state.lock();
+        let id = sweep.id(slot);
         if state.pending.contains(&id) {
             return Ok(false);
         }

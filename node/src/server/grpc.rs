@@ -89,8 +89,10 @@ pub async fn serve(
     metrics: Metrics,
     shutdown: CancellationToken,
 ) -> Result<(), GrpcError> {
-    let (client_metrics, limits) = (&metrics.client_metrics, store.limits());
-    let (routes, connections) = (routes(store.clone(), acl, &metrics)?, TaskTracker::new());
+    let client_metrics = &metrics.client_metrics;
+    let limits = store.limits();
+    let routes = routes(store.clone(), acl, &metrics)?;
+    let connections = TaskTracker::new();
     let mut incoming = pin!(incoming.take_until(shutdown.cancelled()));
     while let Some(accepted) = incoming.next().await {
         let Ok(io) = accepted else { continue };

@@ -100,7 +100,8 @@ impl KeyCounter {
 
     /// An unfit member may have refused writes, so it counts only as a last resort.
     async fn count_on_best_replicas(&self, installed_ring: &InstalledRing, database: Database) -> Count {
-        let (ring, ranking) = (installed_ring.view.ring(), self.peers.ranking());
+        let ring = installed_ring.view.ring();
+        let ranking = self.peers.ranking();
         let members = ring.members.iter().map(|member| member.index);
         let unfit: BTreeSet<_> = members.filter(|&member| ranking.is_unfit(member)).collect();
         if !unfit.is_empty() {
@@ -133,7 +134,8 @@ impl KeyCounter {
                 let down = &down;
                 async move { (member, self.count_keys_on(installed_ring, member, database, down).await) }
             });
-            let (mut sum, down_count_before) = (0, down.len());
+            let mut sum = 0;
+            let down_count_before = down.len();
             for (member, keys) in join_all(requests).await {
                 match keys {
                     Ok(Some(keys)) => sum += keys,
@@ -166,7 +168,8 @@ impl KeyCounter {
         let unreachable = down.iter().map(|member| member.0.into()).collect();
         let request = GetStatistics { database, unreachable, with_requests: false };
         // The request concerns no particular key or partition.
-        let (no_key, no_placement_epoch) = (Bytes::new(), 0);
+        let no_key = Bytes::new();
+        let no_placement_epoch = 0;
         let response = peer.request(no_key, no_placement_epoch, Operation::GetStatistics(request));
         let response =
             timeout(self.limits.replica_timeout, response).await.map_err(|elapsed| elapsed.to_string())?;

@@ -120,8 +120,9 @@ impl KeyspaceEvents {
     async fn may_have_subscribers(&self) -> bool {
         let has_any = |subscription, prefix: &'static [u8]| async move {
             // Without a requesting client, this includes the subscribers of all reachable nodes.
-            let (names, client, all_tenants) =
-                (NameFilter::Matching([prefix, b"*"].concat().into()), None, Bytes::new());
+            let names = NameFilter::Matching([prefix, b"*"].concat().into());
+            let client = None;
+            let all_tenants = Bytes::new();
             let (counts, is_complete) =
                 self.pubsub.count_subscribers(subscription, names, client, all_tenants).await;
             !counts.is_empty() || !is_complete
@@ -154,7 +155,8 @@ impl KeyspaceEvents {
         // The next replica announces all other keys. It may no longer find those that this node has queued.
         self.collector.stop_announcing();
         let _ = timeout(self.limits.request_timeout, self.publish_queued_keys()).await;
-        let (events, peers) = (&self.broker.events, self.peers.all());
+        let events = &self.broker.events;
+        let peers = self.peers.all();
         // These nodes have no subscribers, unless their announcements were lost.
         let unknown = peers.iter().map(|peer| peer.incarnation()).filter(|node| !events.knows(*node));
         unknown.filter(|_| events.has_served_writes()).for_each(|node| self.report_gap(node, ALL_DATABASES));

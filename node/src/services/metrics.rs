@@ -169,8 +169,11 @@ impl fmt::Debug for NodeMetrics {
 
 impl Collector for NodeMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder) -> Result<(), fmt::Error> {
-        let (node, slots) = (self.statistics.overview(), self.transactions.statistics());
-        let (replica, repair, gc) = (&self.replica, self.anti_entropy.stats(), self.tombstone_collector.stats());
+        let node = self.statistics.overview();
+        let slots = self.transactions.statistics();
+        let replica = &self.replica;
+        let repair = self.anti_entropy.stats();
+        let gc = self.tombstone_collector.stats();
         self.encode_gauges(&mut encoder, &node)?;
         // A batch is a group of transactions that commit together. An intent is a prepared write in two-phase commit.
         let counters = [

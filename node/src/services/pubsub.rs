@@ -106,7 +106,8 @@ impl PubSub {
     }
 
     fn find_doubts(&self) -> Vec<(Uuid, Arc<Mutex<Inbox>>, Doubt)> {
-        let (mut inboxes, mut doubts) = (self.inboxes.lock(), Vec::new());
+        let mut inboxes = self.inboxes.lock();
+        let mut doubts = Vec::new();
         self.peers.all().iter().for_each(|peer| _ = inboxes.entry(peer.incarnation()).or_default());
         inboxes.retain(|node, shared| {
             let mut inbox = shared.lock();
@@ -122,8 +123,8 @@ impl PubSub {
 
     /// Asks all witnesses of a node for its debts, and disconnects the subscribers that may be affected.
     async fn resolve(&self, node: Uuid, inbox: Arc<Mutex<Inbox>>, doubt: Doubt) {
-        let (me, run) =
-            (self.ring.incarnation(), &Run { node: uuid_bytes(node), run: doubt.run, next_run: doubt.next_run });
+        let me = self.ring.incarnation();
+        let run = &Run { node: uuid_bytes(node), run: doubt.run, next_run: doubt.next_run };
         let ask = |peer: Arc<Peer>| async move { (peer.incarnation(), self.ask_witness(&peer, run).await) };
         let mut answers =
             join_all(self.peers.all().into_iter().filter(|peer| peer.incarnation() != node).map(ask)).await;
@@ -138,7 +139,8 @@ impl PubSub {
     }
 
     async fn ask_witness(&self, peer: &Arc<Peer>, run: &Run) -> Option<Statement> {
-        let (no_key, no_placement_epoch) = (Bytes::new(), 0);
+        let no_key = Bytes::new();
+        let no_placement_epoch = 0;
         let is_asked = peer.hello().supports_debts;
         let request = || peer.request(no_key, no_placement_epoch, Operation::FindStatement(run.clone()));
         match timeout(self.limits.request_timeout, is_asked.then(request)?).await {
@@ -179,7 +181,8 @@ impl PubSub {
             if number < inbox.next {
                 return Some(0);
             }
-            let (published_at, mut count) = (inbox.published_at(entry.age_ms), 0);
+            let published_at = inbox.published_at(entry.age_ms);
+            let mut count = 0;
             match entry.kind {
                 Some(Kind::Message(mut message)) => {
                     let origin = (message.serial > 0).then_some(Origin { run: batch.run, serial: message.serial });

@@ -56,7 +56,8 @@ impl SharedScripts {
     /// Copies a script into the cache from the first peer that returns it.
     pub(crate) async fn fetch(&self, digest: Digest) {
         let _permit = self.lookups.acquire().await;
-        let (request, peers) = (Operation::FindScript(digest.to_string()), self.successors());
+        let request = Operation::FindScript(digest.to_string());
+        let peers = self.successors();
         // A request to a peer that is down would only delay `NOSCRIPT`.
         let mut replies: FuturesUnordered<_> =
             peers.iter().filter(|peer| peer.is_up()).map(|peer| self.request(peer, request.clone())).collect();
@@ -86,7 +87,8 @@ impl SharedScripts {
     /// Copies new scripts to the successor. If the successor or the predecessor has changed or restarted, a copy of any script may be
     /// lost, so all are sent again.
     pub(crate) async fn copy_to_successor(self: Arc<Self>) {
-        let (mut last_neighbors, mut sent_flush_ms) = (None, 0);
+        let mut last_neighbors = None;
+        let mut sent_flush_ms = 0;
         loop {
             let _ = timeout(CHECK_INTERVAL, self.cache.wait_for_new_script()).await;
             let peers = self.successors();
@@ -157,7 +159,8 @@ impl SharedScripts {
     }
 
     async fn request(&self, peer: &Arc<Peer>, operation: Operation) -> Option<reply::Result> {
-        let (no_key, no_placement_epoch) = (Bytes::new(), 0);
+        let no_key = Bytes::new();
+        let no_placement_epoch = 0;
         timeout(self.reply_timeout, peer.request(no_key, no_placement_epoch, operation)).await.ok()?.ok()
     }
 

@@ -109,9 +109,11 @@ impl Statistics {
     fn local_statistics(&self, request: &GetStatistics) -> NodeStatistics {
         let Overview { incarnation, bytes, hints, moved_bytes, disk_bytes_free, disk_bytes_total, .. } =
             self.overview();
-        let (incarnation, keys) = (uuid_bytes(incarnation), self.key_counter.keys_owned());
+        let incarnation = uuid_bytes(incarnation);
+        let keys = self.key_counter.keys_owned();
         // Only `handle_request` fills in these fields.
-        let (keys_including_unreachable, database) = (None, 0);
+        let keys_including_unreachable = None;
+        let database = 0;
         let metrics = request.with_requests.then_some(&*self.client_metrics);
         NodeStatistics {
             incarnation,

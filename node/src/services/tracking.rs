@@ -63,7 +63,8 @@ impl Tracking {
 
     /// Reports the keys that change on this node, and subscribes to the changes of other nodes while it has tracking clients.
     pub(crate) async fn exchange_changes(self: Arc<Self>) {
-        let (broker, mut subscriptions) = (&self.broker, None);
+        let broker = &self.broker;
+        let mut subscriptions = None;
         let mut interval = tokio::time::interval(REPORT_INTERVAL);
         interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -89,7 +90,8 @@ impl Tracking {
     /// If this node has tracking clients, subscribes to the changes of all reachable nodes and waits for their replies.
     pub(crate) async fn subscribe_to_changes(&self) {
         if self.broker.has_tracking_clients() && self.is_supported_by_peers() {
-            let (replica, own_id) = (&self.replica, self.ring.incarnation());
+            let replica = &self.replica;
+            let own_id = self.ring.incarnation();
             replica.observers.change_tracker.subscribe(own_id, replica.clock.now_ms());
             self.peers.broadcast_without_delay(&Operation::SubscribeToChanges(uuid_bytes(own_id))).await;
         }
@@ -141,7 +143,8 @@ impl Tracking {
     }
 
     fn send_changes(&self, peer: &Arc<Peer>, message: &Changed) {
-        let (replica, node) = (self.replica.clone(), peer.incarnation());
+        let replica = self.replica.clone();
+        let node = peer.incarnation();
         let sent = peer.send(NO_KEY, ANY_EPOCH, Operation::Changed(message.clone()), move |response| {
             if !is_confirmed(&response) {
                 replica.observers.change_tracker.mark_gap(node);
@@ -175,7 +178,8 @@ impl Subscriptions {
         let own_id = tracking.ring.incarnation();
         tracking.replica.observers.change_tracker.subscribe(own_id, tracking.replica.clock.now_ms());
         for peer in tracking.peers.all().iter().filter(|peer| supports_tracking(peer)) {
-            let (confirmed, node) = (self.confirmed.clone(), peer.incarnation());
+            let confirmed = self.confirmed.clone();
+            let node = peer.incarnation();
             let _ =
                 peer.send(NO_KEY, ANY_EPOCH, Operation::SubscribeToChanges(uuid_bytes(own_id)), move |response| {
                     if is_confirmed(&response) {
@@ -188,7 +192,8 @@ impl Subscriptions {
     /// Whether a write since the previous check may have reached only replicas that were out of contact.
     fn check_for_gap(&mut self, tracking: &Tracking) -> bool {
         let Some(installed) = tracking.ring.load() else { return false };
-        let (ring, mut confirmed) = (installed.view.ring(), self.confirmed.lock());
+        let ring = installed.view.ring();
+        let mut confirmed = self.confirmed.lock();
         confirmed.retain(|_, sent_at| sent_at.elapsed() < CONTACT_TIMEOUT);
         let peers = ring.members.iter().filter(|member| installed.me != Some(member.index));
         let out_of_contact = peers.filter(|peer| !confirmed.contains_key(&peer.incarnation));
@@ -196,8 +201,8 @@ impl Subscriptions {
         // For the first `CONTACT_TIMEOUT`, peers may simply not have confirmed the new subscription yet.
         let has_gap = self.since.elapsed() >= CONTACT_TIMEOUT
             && ring.partitions.iter().any(|placement| {
-                let (replicas, (_, w)) =
-                    (&placement.preference, ring.quorums.for_list(placement.preference.len()));
+                let replicas = &placement.preference;
+                let (_, w) = ring.quorums.for_list(placement.preference.len());
                 replicas.iter().filter(|member| out_of_contact.contains(member)).count() >= w.max(1)
             });
         // A gap at the previous check counts too, because it may have continued for part of the interval since then.

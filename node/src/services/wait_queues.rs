@@ -82,7 +82,8 @@ impl WaitQueues {
         if node == self.ring.incarnation() {
             self.replica.observers.wait_queues.wake_client(number);
         } else if let Some(peer) = self.peers.by_incarnation(node) {
-            let (no_key, on_reply) = (Bytes::new(), drop);
+            let no_key = Bytes::new();
+            let on_reply = drop;
             let _ = peer.send(no_key, NO_PLACEMENT_EPOCH, Operation::WakeClient(number), on_reply);
         }
     }
@@ -143,7 +144,8 @@ impl WaitQueues {
         let awaited = keys.iter().cloned().map(|wait::Key { key, condition }| AwaitedKey { key, condition });
         let awaited: Vec<AwaitedKey> =
             awaited.filter(|awaited| !self.forward_if_disk_full(awaited, wait)).collect();
-        let (replica, client) = (&self.replica, (Uuid::from_slice(node).ok()?, *number));
+        let replica = &self.replica;
+        let client = (Uuid::from_slice(node).ok()?, *number);
         match is_leaving {
             true => replica.observers.wait_queues.leave(&awaited, *since_ms, client),
             false => replica.observers.wait_queues.enter(&awaited, *since_ms, client, replica.clock.now_ms()),

@@ -273,7 +273,8 @@ impl Restore {
     pub async fn run(self) -> Result<(), Error> {
         self.guest
             .run_with_progress(async |progress| {
-                let (location, options) = (Location::open(&self.from, &environment())?, self.options()?);
+                let location = Location::open(&self.from, &environment())?;
+                let options = self.options()?;
                 let cluster =
                     self.guest.join(Limits { value_bytes_max: self.value_bytes_max, ..Limits::default() }).await?;
                 let run = async |options: &RestoreOptions, progress: &Progress| {
@@ -335,7 +336,8 @@ impl Backups {
     pub async fn run(self) -> Result<(), Error> {
         let list = async {
             let location = Location::open(&self.url, &environment())?;
-            let (lists_archives, mut corrupt_count) = (self.archives || self.all, 0);
+            let lists_archives = self.archives || self.all;
+            let mut corrupt_count = 0;
             if lists_archives || self.check {
                 for archive in archive::describe_all(&location, self.check).await? {
                     corrupt_count += if self.check { archive.damaged.len() } else { 0 };

@@ -322,7 +322,8 @@ pub fn stop_signal() -> std::io::Result<impl Future<Output = ()>> {
 /// Cancels `shutdown` when `delay` has passed after SIGTERM or SIGINT. With `exit_with_stdin`, also cancels it as soon as standard
 /// input is closed.
 fn stop_on_signals(shutdown: &CancellationToken, delay: Duration, exit_with_stdin: bool) -> anyhow::Result<()> {
-    let (stop_signal, stop) = (stop_signal()?, shutdown.clone());
+    let stop_signal = stop_signal()?;
+    let stop = shutdown.clone();
     tokio::spawn(async move {
         stop_signal.await;
         if !delay.is_zero() {

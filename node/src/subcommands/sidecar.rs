@@ -17,12 +17,14 @@ const HTTP_CONNECTIONS_MAX: usize = 16;
 /// Runs the sidecar until SIGTERM or SIGINT.
 pub async fn run(arguments: Arguments) -> anyhow::Result<()> {
     let stop = CancellationToken::new();
-    let (stop_signal, on_signal) = (stop_signal()?, stop.clone());
+    let stop_signal = stop_signal()?;
+    let on_signal = stop.clone();
     tokio::spawn(async move {
         stop_signal.await;
         on_signal.cancel();
     });
-    let (port, http_address) = (arguments.port, arguments.http);
+    let port = arguments.port;
+    let http_address = arguments.http;
     let sidecar = Sidecar::listen(arguments).await?;
     let (bound_address, http_connections) = net::tcp_incoming(http_address)
         .await

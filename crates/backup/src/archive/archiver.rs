@@ -52,7 +52,8 @@ pub async fn run(
     progress: &Progress,
 ) -> Result<(), Error> {
     let view = cluster.ring().ok_or_else(no_ring_error)?;
-    let (archive, uid) = (Archive::new(directory, data_id(view.ring())), view.ring().cluster);
+    let archive = Archive::new(directory, data_id(view.ring()));
+    let uid = view.ring().cluster;
     let (inventory, corruption) = Default::default();
     let archiver = Archiver { cluster, uid, archive, options, progress, inventory, corruption };
     let outcome = tokio::select! {
@@ -93,8 +94,11 @@ struct BaseTask {
 
 impl Archiver<'_> {
     async fn run_rounds(&self) -> Result<(), Error> {
-        let (mut newest, mut task) = (self.resume().await?, None);
-        let (mut backoff, mut committed_at, mut is_probed) = (BACKOFF_MIN, Instant::now(), false);
+        let mut newest = self.resume().await?;
+        let mut task = None;
+        let mut backoff = BACKOFF_MIN;
+        let mut committed_at = Instant::now();
+        let mut is_probed = false;
         self.report(&newest, None, None);
         loop {
             let started = Instant::now();
@@ -170,7 +174,8 @@ impl Archiver<'_> {
     /// Checks a segment that this process or a concurrent one has just committed.
     fn check(&self, segment: &Segment) -> Result<(), Error> {
         if segment.cluster != self.uid {
-            let (other, path) = (segment.cluster, self.archive.root.path());
+            let other = segment.cluster;
+            let path = self.archive.root.path();
             return Err(Error::Invalid(format!(
                 "cluster {other} has copies of the same volumes, and also writes to {path}; choose another backup directory"
             )));
@@ -233,7 +238,8 @@ impl Archiver<'_> {
 
     /// Deletes old files, and takes inventories. They alternate, because files that are being deleted would look like damage.
     async fn run_maintenance(&self) -> ! {
-        let (mut retention_due, mut inventory_due) = (Instant::now(), Instant::now());
+        let mut retention_due = Instant::now();
+        let mut inventory_due = Instant::now();
         loop {
             if Instant::now() >= retention_due {
                 // The recovery points before a loss are retained until it is confirmed.

@@ -43,10 +43,13 @@ pub(super) async fn copy(
 ) -> Result<Base, Error> {
     // A write that one replica has logged before the base's segment may not be in a later segment. Wait until a quorum has it.
     sleep(WRITE_LIFETIME).await;
-    let (queue, mut workers) = (Arc::new(Mutex::new(base.parts().into_iter())), JoinSet::new());
+    let queue = Arc::new(Mutex::new(base.parts().into_iter()));
+    let mut workers = JoinSet::new();
     for _ in 0..options.workers.max(1) {
         let reader = Reader::new(cluster.clone(), options.bytes_per_second, REPLICA_WAIT_MAX);
-        let (archive, queue, copied) = (archive.clone(), queue.clone(), copied.clone());
+        let archive = archive.clone();
+        let queue = queue.clone();
+        let copied = copied.clone();
         workers.spawn(async move {
             retry(&copied, || async { reader.wait_for_replicas(&Progress::default()).await }).await?;
             for slots in std::iter::from_fn(|| queue.lock().next()) {
@@ -95,7 +98,8 @@ async fn copy_part(
         Err(Error::Corrupt { .. }) => file.remove().await?,
         Err(error) => return Err(error),
     }
-    let (mut writer, mut entries) = (BundleWriter::new(file.clone(), recipient), Entries::new(reader, slots));
+    let mut writer = BundleWriter::new(file.clone(), recipient);
+    let mut entries = Entries::new(reader, slots);
     let written = async {
         while let Some((key, object)) = entries.next().await? {
             writer.add(&key, &object.encode()).await?;

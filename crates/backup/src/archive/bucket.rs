@@ -82,7 +82,9 @@ impl Archive {
         numbers: RangeInclusive<u64>,
         condition: impl Fn(&Segment) -> bool,
     ) -> Result<Option<Segment>, Error> {
-        let (mut low, mut end, mut found) = (*numbers.start(), numbers.end() + 1, None);
+        let mut low = *numbers.start();
+        let mut end = numbers.end() + 1;
+        let mut found = None;
         while low < end {
             let middle = low.midpoint(end);
             match self.first_readable(middle..=end - 1).await?.filter(&condition) {
@@ -123,7 +125,8 @@ impl Archive {
 
     /// Checks that the store refuses to create a file twice. Otherwise two archivers could overwrite each other's segments.
     pub(super) async fn check_conditional_create(&self) -> Result<(), Error> {
-        let (probe, content) = (self.root.child("probe"), Bytes::from_static(b"\n"));
+        let probe = self.root.child("probe");
+        let content = Bytes::from_static(b"\n");
         probe.create(content.clone()).await?;
         if probe.create(content).await? {
             let why = "the object store ignores conditional writes (If-None-Match), which an archive requires; use scheduled backups instead";
@@ -145,7 +148,8 @@ impl Archive {
 
     /// Returns the first segment with a valid lease, or `u64::MAX`.
     async fn first_leased(&self, now_ms: u64) -> Result<u64, Error> {
-        let (leases, mut first) = (self.root.child("leases"), u64::MAX);
+        let leases = self.root.child("leases");
+        let mut first = u64::MAX;
         for name in leases.files().await? {
             let text = leases.child(&name).read().await?.unwrap_or_default();
             if serde_json::from_slice(&text).is_ok_and(|until_ms: u64| now_ms < until_ms) {
@@ -159,7 +163,8 @@ impl Archive {
     /// recovery point, nothing is deleted, because there may be no later one either. Returns whether it has deleted a segment.
     pub(super) async fn retain_from(&self, from_ms: u64, now_ms: u64) -> Result<bool, Error> {
         let Some(numbers) = self.segments().await? else { return Ok(false) };
-        let (oldest, leased) = (*numbers.start(), self.first_leased(now_ms).await?);
+        let oldest = *numbers.start();
+        let leased = self.first_leased(now_ms).await?;
         let numbers = oldest..=leased.min(*numbers.end());
         let Some(point) = self.last_where(numbers, |segment| segment.cut_ms <= from_ms).await? else {
             return Ok(false);

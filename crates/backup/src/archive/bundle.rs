@@ -82,7 +82,8 @@ impl BundleWriter {
         [key, object].iter().for_each(|part| self.entries.put_slice(part));
         if self.entries.len() >= CHUNK_BYTES {
             self.wait_for_uploads(self.uploads_max - 1).await?;
-            let (index, name) = (self.files.len(), format!("{}.{}", self.location.name(), Uuid::new_v4()));
+            let index = self.files.len();
+            let name = format!("{}.{}", self.location.name(), Uuid::new_v4());
             let file = sibling(&self.location, &name);
             let chunk = encode(std::mem::take(&mut self.entries), self.recipient);
             self.files.push((name, String::new()));
@@ -216,9 +217,11 @@ fn decode_chunk(chunk: &[u8], identity: Option<&Identity>) -> Result<Vec<Entry>,
         return Err("a chunk is too large".into());
     }
     rest.shrink_to_fit();
-    let (mut rest, mut entries) = (Bytes::from(rest), Vec::new());
+    let mut rest = Bytes::from(rest);
+    let mut entries = Vec::new();
     while !rest.is_empty() {
-        let (key_length, object_length) = (rest.try_get_u32()? as usize, rest.try_get_u32()? as usize);
+        let key_length = rest.try_get_u32()? as usize;
+        let object_length = rest.try_get_u32()? as usize;
         if key_length.saturating_add(object_length) > rest.len() {
             return Err("an entry is truncated".into());
         }

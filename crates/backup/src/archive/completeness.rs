@@ -64,7 +64,8 @@ impl Poll<'_> {
         let absent = self.members().filter(|member| !participants.contains(&member.index));
         let mut not_current: BTreeSet<Uuid> =
             absent.map(|member| member.incarnation).filter(|&id| !self.is_drained(id)).collect();
-        let (lost, quorum) = (self.lost(), smallest_quorum(self.ring).min(self.previous.quorum));
+        let lost = self.lost();
+        let quorum = smallest_quorum(self.ring).min(self.previous.quorum);
         if lost.len() >= quorum || self.statuses.values().any(|status| status.is_rolled_back) {
             // An absent member gets no cursor, so too many of them would cause another gap.
             let has_cursors = not_current.len() < smallest_quorum(self.ring);
@@ -125,7 +126,8 @@ impl Poll<'_> {
     pub(super) fn after_gap(self) -> Coverage {
         let cursor = |member: &Member| {
             let end = self.statuses.get(&member.index).map(|status| status.end);
-            let (position, seen) = (end.map(|end| end.position), end.unwrap_or_default());
+            let position = end.map(|end| end.position);
+            let seen = end.unwrap_or_default();
             (member.incarnation, Cursor { position, seen, ..Cursor::default() })
         };
         self.coverage(self.members().map(cursor).collect())
@@ -141,8 +143,8 @@ impl Poll<'_> {
 
     /// Returns a member's cursor if its log is known to be unbroken from there.
     fn valid_position(self, member: &Member) -> Option<u64> {
-        let (status, position) =
-            (self.statuses.get(&member.index)?, self.previous.cursor(member.incarnation).position?);
+        let status = self.statuses.get(&member.index)?;
+        let position = self.previous.cursor(member.incarnation).position?;
         (status.first..=status.end.position).contains(&position).then_some(position)
     }
 

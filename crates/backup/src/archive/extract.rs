@@ -144,7 +144,8 @@ impl Batches {
         let sorted = self.0.clone();
         blocking(move || {
             let [keys, collections] = &mut *sorted.lock();
-            let (mut batch, mut bytes) = (Vec::new(), 0);
+            let mut batch = Vec::new();
+            let mut bytes = 0;
             while batch.len() < BATCH_KEYS_MAX && bytes < BATCH_BYTES {
                 let next = match keys.next().transpose().map_err(file_error)? {
                     Some((stored_key, object)) => convert_key(stored_key, object, now_ms)?,
@@ -185,7 +186,8 @@ impl Files {
 
     /// Adds the head of each large collection to the group of its pages. Returns whether there is any.
     fn add_heads(&self) -> Result<bool, Error> {
-        let (keys, mut has_heads) = (self.keys.lock().sorted().map_err(file_error)?, false);
+        let keys = self.keys.lock().sorted().map_err(file_error)?;
+        let mut has_heads = false;
         for record in keys {
             let (stored_key, value) = record.map_err(file_error)?;
             let Some(id) = decode(&stored_key, value.clone())?.as_ref().and_then(collection_id) else { continue };
@@ -230,7 +232,8 @@ fn convert_key(stored_key: Bytes, value: Bytes, now_ms: u64) -> Result<Option<Ex
 /// Reads the next group, and converts its collection. The pages of a deleted collection have no head.
 fn convert_collection(records: &mut Sorted, now_ms: u64) -> Result<Option<ExtractedKey>, Error> {
     let Some(group) = records.peek_key().map(|key| key[..size_of::<Group>()].to_vec()) else { return Ok(None) };
-    let (mut converter, mut head) = (ItemConverter::new(now_ms), None);
+    let mut converter = ItemConverter::new(now_ms);
+    let mut head = None;
     while records.peek_key().is_some_and(|key| key.starts_with(&group))
         && let Some((key, value)) = records.next().transpose().map_err(file_error)?
     {
@@ -297,6 +300,7 @@ async fn blocking<T: Send + 'static>(
 
 fn unreadable(stored_key: &Bytes, why: impl std::fmt::Display) -> Error {
     let (database, key) = Database::decode_key(stored_key);
-    let (database, key) = (database.number(), key.escape_ascii());
+    let database = database.number();
+    let key = key.escape_ascii();
     Error::Invalid(format!("key {key} of database {database} cannot be read from the archive: {why}"))
 }

@@ -169,7 +169,8 @@ impl<'a> InPlaceRestore<'a> {
     async fn plan(&self, extract: &Extract, undo: &mut Undo<'_>) -> Result<Plan, Error> {
         let message = String::from("comparing the archive with the cluster");
         self.progress.update(|report| (report.percent, report.message) = (None, message));
-        let (batches, mut plan) = (extract.batches().await?, Plan::default());
+        let batches = extract.batches().await?;
+        let mut plan = Plan::default();
         while let Some(batch) = batches.next(self.store.now_ms()).await? {
             for (key, comparison) in batch.iter().zip(self.compare_all(&batch).await?) {
                 plan.add(key.database, comparison.effect);
@@ -185,7 +186,9 @@ impl<'a> InPlaceRestore<'a> {
         let limit = bytes_per_second.map_or(u64::MAX, |limit| limit.saturating_mul(workers.max(1) as u64));
         let limiter = RateLimiter::new(move || limit);
         let total: u64 = self.progress.report().plan.iter().map(DatabasePlan::keys).sum();
-        let (batches, mut in_doubt, mut done) = (extract.batches().await?, 0, 0);
+        let batches = extract.batches().await?;
+        let mut in_doubt = 0;
+        let mut done = 0;
         while let Some(batch) = batches.next(self.store.now_ms()).await? {
             let percent = Some(done * 100 / total.max(1));
             self.progress.update(|report| (report.percent, report.message) = (percent, String::from("writing")));
@@ -203,9 +206,12 @@ impl<'a> InPlaceRestore<'a> {
         modes: &mut WriteModes,
         limiter: &RateLimiter,
     ) -> Result<u64, Error> {
-        let (comparisons, mut writes, mut in_doubt) = (self.compare_all(batch).await?, Vec::new(), 0);
+        let comparisons = self.compare_all(batch).await?;
+        let mut writes = Vec::new();
+        let mut in_doubt = 0;
         for (key, Comparison { effect, timestamp, version, is_in_doubt }) in batch.iter().zip(comparisons) {
-            let (mode, is_reached) = (modes.next()?, key.position <= self.checkpoint.position);
+            let mode = modes.next()?;
+            let is_reached = key.position <= self.checkpoint.position;
             let Some(item) = key.item.as_ref().filter(|_| !(is_reached && self.is_retry)) else { continue };
             if !is_reached {
                 self.checkpoint.pending.entry(hash(&key.position)).or_insert((timestamp, version));
@@ -230,7 +236,8 @@ impl<'a> InPlaceRestore<'a> {
             limiter.take(bytes as u64).await;
             Ok(write)
         });
-        let (store, progress) = (self.store, self.progress);
+        let store = self.store;
+        let progress = self.progress;
         let written = paced.try_for_each_concurrent(REQUESTS_MAX, |(item, key, mode)| async move {
             match &key.siblings {
                 Some(values) => put_siblings(store, item, values, mode, progress).await,
@@ -258,7 +265,8 @@ impl<'a> InPlaceRestore<'a> {
     async fn compare(&self, key: &ExtractedKey) -> Result<Comparison, Error> {
         let without_reading = |effect| Ok(Comparison { effect, timestamp: 0, version: None, is_in_doubt: false });
         let Some(item) = &key.item else { return without_reading(Effect::Expired) };
-        let (is_reached, now_ms) = (key.position <= self.checkpoint.position, self.store.now_ms());
+        let is_reached = key.position <= self.checkpoint.position;
+        let now_ms = self.store.now_ms();
         if is_reached && self.is_retry {
             return without_reading(Effect::Keep);
         }

@@ -77,7 +77,8 @@ impl Archive {
     /// Returns the inventory that the newest header claims, with only the newest window. That takes a few requests at any size.
     pub(crate) async fn summary(&self) -> Result<Inventory, Error> {
         let Some(numbers) = self.segments().await? else { return Ok(Inventory::default()) };
-        let (last_number, newest) = (*numbers.end(), self.first_readable(numbers.rev()).await?);
+        let last_number = *numbers.end();
+        let newest = self.first_readable(numbers.rev()).await?;
         let window = newest.as_ref().and_then(|newest| {
             let Window { from_ms, up_to_ms, segment, first } = newest.window?;
             let keys = newest.keys.filter(|_| segment == newest.number);
@@ -91,7 +92,8 @@ impl Archive {
     pub(crate) async fn inventory(&self, known: &Corruption) -> Result<Inventory, Error> {
         let Some(numbers) = self.segments().await? else { return Ok(Inventory::default()) };
         // The listing may miss a segment that is created meanwhile, but include its successor.
-        let (last_number, mut files) = (*numbers.end(), self.list_files(*numbers.end()).await?);
+        let last_number = *numbers.end();
+        let mut files = self.list_files(*numbers.end()).await?;
         let mut damage: Vec<String> = files.holes(last_number).map(|hole| self.describe_hole(&hole)).collect();
         damage.extend(
             known.segments.iter().filter(|(number, _)| files.remove(**number)).map(|(_, why)| why.clone()),
@@ -147,7 +149,8 @@ impl Archive {
 
     /// Returns the newest header and all windows. It reads a few headers for each window.
     async fn find_windows(&self, files: &Files) -> Result<(Option<Segment>, Vec<Span>), Stop> {
-        let (mut newest, mut windows) = (None, Vec::new());
+        let mut newest = None;
+        let mut windows = Vec::new();
         for run in files.runs().rev() {
             let (start, mut end) = run.into_inner();
             while end >= start {
@@ -262,7 +265,8 @@ impl Segment {
 
 impl Span {
     fn new(first: &Segment, last: &Segment) -> Self {
-        let (numbers, from_ms) = (first.number..=last.number, first.cut_ms);
+        let numbers = first.number..=last.number;
+        let from_ms = first.cut_ms;
         Self { numbers, from_ms, up_to_ms: last.time_ms, end_ms: last.cut_ms, keys: last.keys }
     }
 

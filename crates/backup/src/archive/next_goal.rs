@@ -72,7 +72,8 @@ impl Archive {
         lists: bool,
         options: &RestoreOptions,
     ) -> Result<NextGoal, Error> {
-        let (first, mut goal) = (position.number + 1, None);
+        let first = position.number + 1;
+        let mut goal = None;
         let mut segments = if lists {
             let newest = self.segments().await?.map_or(0, |numbers| *numbers.end());
             if newest < position.number {
@@ -126,8 +127,10 @@ impl Pace {
             return Some(self.hits > 1);
         }
         // Aim slightly early, so that the polls drift towards the arrivals.
-        let (interval, waited) = (self.interval.unwrap_or_default(), self.found_at.elapsed());
-        let (early, late) = ((interval * 49 / 50).saturating_sub(waited), waited.saturating_sub(interval));
+        let interval = self.interval.unwrap_or_default();
+        let waited = self.found_at.elapsed();
+        let early = (interval * 49 / 50).saturating_sub(waited);
+        let late = waited.saturating_sub(interval);
         let retry = (interval / 10).max(late / 4).clamp(*INTERVALS.start(), POLL_INTERVAL_MAX);
         sleep(if early.is_zero() { retry } else { early }).await;
         (waited < SILENCE_MAX).then_some(late > interval + LATENESS_MAX)

@@ -120,7 +120,9 @@ impl Replay {
         parts.retain(|slots| *slots.end() >= state.next_slot);
         let idle = Arc::new((Semaphore::new(self.workers), Mutex::new(Vec::from_iter(0..self.workers))));
         let loads = parts.into_iter().map(|slots| {
-            let (replay, idle, flushed_until) = (self.clone(), idle.clone(), goal.flushed_until.clone());
+            let replay = self.clone();
+            let idle = idle.clone();
+            let flushed_until = goal.flushed_until.clone();
             spawn(async move {
                 let (permits, workers) = &*idle;
                 let _permit = permits.acquire().await.map_err(cluster_error)?;
@@ -178,7 +180,8 @@ impl Replay {
         let downloads = (state.applied + 1..=goal.number)
             .map(|number| spawn(Bundle::<Segment>::open(self.archive.segment_file(number))));
         let mut downloads = stream::iter(downloads).buffered(SEGMENTS_AHEAD);
-        let (mut merged, mut merged_bytes) = (HashMap::new(), 0);
+        let mut merged = HashMap::new();
+        let mut merged_bytes = 0;
         let mut intact_ms = None;
         while let Some(mut segment) = downloads.try_next().await.map_err(|error| with_advice(error, intact_ms))? {
             let identity = self.identity.as_ref();

@@ -44,7 +44,8 @@ impl<'a> Session<'a> {
         options: &'a RestoreOptions,
         progress: &Progress,
     ) -> Self {
-        let (workers, limit) = (options.workers.max(1), options.bytes_per_second.unwrap_or(u64::MAX));
+        let workers = options.workers.max(1);
+        let limit = options.bytes_per_second.unwrap_or(u64::MAX);
         let target = Arc::new(ClusterTarget {
             store: store.clone(),
             marker: Mutex::new(marker),
@@ -52,7 +53,8 @@ impl<'a> Session<'a> {
             limiters: (0..workers).map(|_| RateLimiter::new(move || limit)).collect(),
             progress: progress.clone(),
         });
-        let (identity, progress) = (options.identity.clone(), progress.clone());
+        let identity = options.identity.clone();
+        let progress = progress.clone();
         let replay = Replay { archive, target: target.clone(), identity, workers, progress };
         Self { target, replay, options }
     }
@@ -92,7 +94,8 @@ impl<'a> Session<'a> {
     /// Completes the checkpoint's goal, and then advances a standby as far as possible. Returns what stops it, unless that is the end of
     /// the archive or the requested time.
     pub(crate) async fn resume(&self) -> Result<Option<String>, Error> {
-        let (archive, state) = (&self.replay.archive, self.state());
+        let archive = &self.replay.archive;
+        let state = self.state();
         self.replay.progress.update(|report| report.name = String::from("archive"));
         let own = match archive.segment(state.goal).await {
             Ok(own) if self.position().is_at(&own) => Ok(own),
@@ -150,7 +153,9 @@ impl<'a> Session<'a> {
 
     /// Restores up to a segment, and records the new recovery point.
     async fn advance(&self, goal: &Segment) -> Result<(), Error> {
-        let (target, mut state, up_to) = (&self.target, self.state(), rfc3339(goal.time_ms));
+        let target = &self.target;
+        let mut state = self.state();
+        let up_to = rfc3339(goal.time_ms);
         if self.options.until_ms.is_some_and(|until_ms| !goal.is_before(until_ms)) {
             return Err(Error::Invalid(format!(
                 "this standby has already reached {up_to}; create a new cluster to restore an earlier time"
@@ -207,7 +212,8 @@ impl<'a> Session<'a> {
 impl Segment {
     /// Checks that a cluster can decrypt and store the entries.
     pub(crate) fn check_readable(&self, store: &dyn KeyValue, options: &RestoreOptions) -> Result<(), Error> {
-        let (needed, level) = (self.level, store.level());
+        let needed = self.level;
+        let level = store.level();
         if level < needed {
             let why =
                 format!("the archive needs data level {needed}, but this cluster has level {level}; raise it");

@@ -45,7 +45,9 @@ pub(super) async fn run(
     copied: Option<Base>,
     options: &Options,
 ) -> Result<Segment, Error> {
-    let (time_ms, started, view) = (cluster.now_ms(), Instant::now(), cluster.ring().ok_or_else(no_ring_error)?);
+    let time_ms = cluster.now_ms();
+    let started = Instant::now();
+    let view = cluster.ring().ok_or_else(no_ring_error)?;
     let ring = view.ring();
     let coverage = &previous.coverage_for(ring.cluster);
     let statuses = poll_members(cluster, &view, coverage).await?;
@@ -77,7 +79,8 @@ pub(super) async fn run(
             segment.cut_ms = cluster.now_ms();
             segment.record_cut(snapshots.cut.is_causal, taken.len() < responsive.len());
             apply_node_clocks(&mut segment, &taken, started);
-            let (participants, workers) = (taken.into_keys().collect(), options.workers.max(1));
+            let participants = taken.into_keys().collect();
+            let workers = options.workers.max(1);
             let round = Round { cluster, poll, snapshots, participants, workers, writer: Mutex::new(&mut writer) };
             let read = round.read_changes(&mut segment).await;
             round.snapshots.request_until(cluster, &round.participants, SnapshotStep::Release, |_| true).await;
@@ -200,7 +203,9 @@ struct Round<'a> {
 
 impl Round<'_> {
     async fn read_changes(&self, segment: &mut Segment) -> Result<(), Error> {
-        let (mut keys, mut keys_bytes, mut seen) = (HashSet::new(), 0, BTreeMap::new());
+        let mut keys = HashSet::new();
+        let mut keys_bytes = 0;
+        let mut seen = BTreeMap::new();
         let mut positions: Vec<_> =
             self.participants.iter().map(|&member| (member, self.poll.start_of(member))).collect();
         // Read the logs side by side, because replicas list the same keys at about the same time.
@@ -238,7 +243,8 @@ impl Round<'_> {
         let groups =
             &parking_lot::Mutex::new(keys.chunks(keys.len().div_ceil(self.workers).clamp(1, FETCH_KEYS_MAX)));
         let workers = (0..self.workers).map(|_| async move {
-            let (mut newest_write, next_group) = (0, || groups.lock().next());
+            let mut newest_write = 0;
+            let next_group = || groups.lock().next();
             while let Some(group) = next_group() {
                 newest_write = newest_write.max(self.copy_group(group).await?);
             }
@@ -275,7 +281,8 @@ impl Round<'_> {
     /// Returns the distinct copies of the first keys. It reads every participant that serves a key, because a transaction that commits
     /// during the cut may be in only one snapshot.
     async fn fetch(&self, keys: &[(Token, Bytes)]) -> Result<Vec<Vec<Bytes>>, Error> {
-        let (view, mut wanted) = (&self.snapshots.view, BTreeMap::<MemberIndex, Vec<usize>>::new());
+        let view = &self.snapshots.view;
+        let mut wanted = BTreeMap::<MemberIndex, Vec<usize>>::new();
         for (index, &(token, _)) in keys.iter().enumerate() {
             let placement = view.placement(view.partition(token)).ok_or_else(no_ring_error)?;
             for &member in self.participants.iter().filter(|&&member| placement.serves(member)) {
@@ -289,7 +296,8 @@ impl Round<'_> {
                 reply => reply.map_err(|why| self.read_error(member, &why)),
             }
         });
-        let (mut copies, mut complete) = (vec![Vec::new(); keys.len()], keys.len());
+        let mut copies = vec![Vec::new(); keys.len()];
+        let mut complete = keys.len();
         for (indexes, objects) in wanted.values().zip(try_join_all(replies).await?) {
             complete = indexes.get(objects.len()).map_or(complete, |&unanswered| complete.min(unanswered));
             for (&index, object) in indexes.iter().zip(objects) {

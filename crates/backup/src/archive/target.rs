@@ -47,7 +47,8 @@ impl ClusterTarget {
     /// Deletes all entries. Even a cluster without keys may have unused pages, which could belong to the archive's collections.
     pub(super) async fn clear(&self, reader: &Reader) -> Result<(), Error> {
         reader.wait_for_replicas(&Progress::default()).await?;
-        let (mut entries, mut deletions) = (Entries::new(reader, 0..=SLOTS - 1), Vec::new());
+        let mut entries = Entries::new(reader, 0..=SLOTS - 1);
+        let mut deletions = Vec::new();
         while let Some(entry) = entries.next().await? {
             self.record_siblings(&entry);
             if deletions.len() == DELETIONS_MAX {
@@ -114,7 +115,8 @@ impl ClusterTarget {
 impl Target for ClusterTarget {
     async fn write(&self, worker: usize, entries: Vec<Entry>) -> Result<(), Error> {
         let has_failed = &AtomicBool::new(false);
-        let (mut requests, mut in_flight_bytes) = (FuturesUnordered::new(), 0);
+        let mut requests = FuturesUnordered::new();
+        let mut in_flight_bytes = 0;
         for group in dataset::group_entries(entries) {
             while requests.len() >= REQUESTS_MAX || in_flight_bytes >= REQUEST_BYTES_MAX {
                 in_flight_bytes -= requests.try_next().await?.unwrap_or(in_flight_bytes);

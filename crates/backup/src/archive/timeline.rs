@@ -102,7 +102,8 @@ impl Archive {
     /// Returns `None` if the archive has no segments.
     async fn describe(&self, verifies: bool) -> Result<Option<Description>, Error> {
         let corruption = if verifies { self.verify_all().await? } else { Corruption::default() };
-        let (inventory, mut windows) = (self.inventory(&corruption).await?, Vec::new());
+        let inventory = self.inventory(&corruption).await?;
+        let mut windows = Vec::new();
         let mut next = inventory.newest.clone().unwrap_or_default();
         for window in &inventory.windows {
             let [from, to] = [window.from_ms, window.end_ms].map(|cut_ms| rfc3339(second_after(cut_ms)));

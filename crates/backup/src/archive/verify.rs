@@ -20,7 +20,8 @@ pub(crate) struct Corruption {
 impl Archive {
     /// Verifies everything that the restore of a recovery point reads. As in that restore, an older base can replace a corrupt one.
     pub(crate) async fn verify_point(&self, point: &Segment) -> Result<(), Error> {
-        let (mut base, mut end) = (point.base.unwrap_or_default(), point.number);
+        let mut base = point.base.unwrap_or_default();
+        let mut end = point.number;
         loop {
             let segments = self.verify_segments(base.segment + 1..=end).map(|(_, verified)| verified.map(drop));
             segments.try_collect::<()>().await?;
@@ -54,7 +55,8 @@ impl Archive {
 
     /// Verifies every segment, and every base that a segment refers to.
     pub(super) async fn verify_all(&self) -> Result<Corruption, Error> {
-        let (mut found, mut bases) = (Corruption::default(), BTreeSet::new());
+        let mut found = Corruption::default();
+        let mut bases = BTreeSet::new();
         let Some(numbers) = self.segments().await? else { return Ok(found) };
         let runs: Vec<_> = self.list_files(*numbers.end()).await?.runs().collect();
         let mut segments = self.verify_segments(runs.into_iter().flatten());

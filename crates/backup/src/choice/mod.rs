@@ -160,13 +160,14 @@ fn choose_history<'a>(all: &'a [History], request: Request<'_>) -> Result<&'a Hi
         let wanted = ancestor_at(all, own, request.until_ms.unwrap_or(u64::MAX));
         let found = all.iter().filter(is_candidate).find(|history| history.id == wanted);
         return found.ok_or_else(|| {
-            let (problem, advice) =
-                (nothing_to_restore(all, request), "to read another cluster's archive or backup, name its path");
+            let problem = nothing_to_restore(all, request);
+            let advice = "to read another cluster's archive or backup, name its path";
             if candidates.is_empty() { problem } else { format!("for this cluster, {problem}; {advice}") }
         });
     }
     let is_current = |history: &&History| {
-        let (time_ms, trusts_key_counts) = (request.until_ms.unwrap_or(u64::MAX), request.scope == Scope::Backups);
+        let time_ms = request.until_ms.unwrap_or(u64::MAX);
+        let trusts_key_counts = request.scope == Scope::Backups;
         !candidates.iter().any(|other| other.supersedes(history, time_ms, trusts_key_counts))
     };
     match candidates.iter().copied().filter(is_current).collect::<Vec<_>>()[..] {
@@ -221,7 +222,8 @@ fn newest_point<'a>(
     history: &'a History,
     request: Request<'_>,
 ) -> Result<(Option<Point<'a>>, Option<String>), String> {
-    let (archive, is_standby) = (&history.archive, matches!(request.purpose, Purpose::NewStandby));
+    let archive = &history.archive;
+    let is_standby = matches!(request.purpose, Purpose::NewStandby);
     let window = archive.windows.first().filter(|_| request.scope != Scope::Backups);
     let NextBackup { backup, skip_reason } = match request.scope {
         Scope::Archives | Scope::Archive(_) => NextBackup::default(),

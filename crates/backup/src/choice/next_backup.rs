@@ -56,7 +56,8 @@ fn choose_newest<'a>(all: &'a [Manifest], standby: Option<&StandbyState>, now_ms
             "backup {name} from {started_at} is skipped because {why}: it has {keys} keys, and the last restored backup had {previous_keys}. To apply it anyway, specify this backup instead of its parent directory"
         )
     };
-    let (mut skip_reason, mut first_untried) = (None, 0);
+    let mut skip_reason = None;
+    let mut first_untried = 0;
     // `latest` returns the newest backup that is not affected by a data loss or, if all are affected, the newest of all.
     while let Some(backup) = latest(candidates[first_untried..].iter().copied()).filter(is_next) {
         if seems_complete(backup, standby) {

@@ -52,7 +52,8 @@ impl Link {
     /// Connects in the background.
     pub(super) fn open(pool: Arc<ConnectionPool>, address: Arc<str>, settings: RoutingSettings) -> Self {
         let requests = Arc::new(OnceLock::new());
-        let (opened, routing) = (requests.clone(), settings.clone());
+        let opened = requests.clone();
+        let routing = settings.clone();
         let task = tokio::spawn(async move {
             let served = async {
                 let node = pool.connect_to(&address, &routing).await?;
@@ -89,7 +90,8 @@ impl Drop for Link {
 
 /// Serves reads until the link is idle or fails.
 async fn serve(node: impl AsyncRead + AsyncWrite, requests: mpsc::Receiver<Request>) -> anyhow::Result<()> {
-    let ((from_node, to_node), (sent, waiters)) = (split(node), mpsc::channel(QUEUE_LENGTH_MAX));
+    let (from_node, to_node) = split(node);
+    let (sent, waiters) = mpsc::channel(QUEUE_LENGTH_MAX);
     tokio::select! {
         biased;
         result = send_requests(to_node, requests, sent) => result,
@@ -145,7 +147,8 @@ async fn receive_reply(
     bytes_max: usize,
     reply_tx: &mut Option<oneshot::Sender<Result<Vec<u8>, LinkError>>>,
 ) -> anyhow::Result<()> {
-    let (mut scanner, mut reply) = (FrameScanner::default(), Vec::new());
+    let mut scanner = FrameScanner::default();
+    let mut reply = Vec::new();
     loop {
         let bytes = node.fill_buf().await?;
         ensure!(!bytes.is_empty(), "the node closed the connection");

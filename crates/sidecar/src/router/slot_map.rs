@@ -21,7 +21,8 @@ impl SlotMap {
         node.stream.write_all(&encode_request(&["ANNULUS", "ROUTES"])).await?;
         node.stream.flush().await?;
         let mut reply = BufReader::new((&mut node.stream).take(REPLY_BYTES_MAX));
-        let (mut header, mut text) = (String::new(), String::new());
+        let mut header = String::new();
+        let mut text = String::new();
         reply.read_line(&mut header).await?;
         if let Some(error) = header.strip_prefix('-') {
             tracing::debug!(error = error.trim_end(), "cannot get the slot map, so reads are not routed");

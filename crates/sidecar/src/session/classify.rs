@@ -79,7 +79,9 @@ fn effect<'a>(spec: &Spec, mut words: impl Iterator<Item = &'a [u8]>, request: &
 /// Returns the names of the options of a HELLO request, in a fixed order.
 fn hello_options(request: &[u8]) -> &'static str {
     let words = split_arguments(request).unwrap_or_default();
-    let (mut has_auth, mut has_name, mut index) = (false, false, 2_usize);
+    let mut has_auth = false;
+    let mut has_name = false;
+    let mut index = 2_usize;
     while let Some(option) = words.get(index) {
         let is_auth = option.eq_ignore_ascii_case(b"auth");
         has_auth |= is_auth;

@@ -429,7 +429,8 @@ impl Session {
     /// first request blocks, its timeout is reduced by the time that it has already waited.
     pub fn unanswered_requests(&mut self, now: Instant) -> Vec<u8> {
         self.last_activity = now;
-        let (all, first) = (self.buffer.all(), self.buffer.first().unwrap_or_default());
+        let all = self.buffer.all();
+        let first = self.buffer.first().unwrap_or_default();
         let waited = now.saturating_duration_since(self.oldest_since);
         let replacement = self.replacement.as_ref().filter(|(number, _)| *number == self.answered);
         let replayed = replacement.map_or(first, |(_, request)| request);

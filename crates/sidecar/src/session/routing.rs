@@ -47,7 +47,8 @@ impl Session {
     /// Like [`Session::routable_reads`], for exactly one write that does not block. Returns the slot of its first argument. That is the
     /// key of nearly all such commands, and any node serves any key.
     pub fn routable_write(&self, bytes: &[u8], user: Option<&Arc<str>>) -> Option<(RoutingSettings, u16)> {
-        let (settings, arguments) = (self.settings_if_routable(user)?, split_arguments(bytes)?);
+        let settings = self.settings_if_routable(user)?;
+        let arguments = split_arguments(bytes)?;
         Spec::find(arguments.first()?).filter(|spec| spec.access == Access::Write && is_fast(spec))?;
         (encode_request(&arguments) == bytes).then_some((settings, slot(arguments.get(1)?)))
     }
@@ -64,7 +65,9 @@ impl Session {
 impl RoutingSettings {
     /// Returns the settings after these requests, or `None` if commands must stay on their connection, as with custom quorums.
     pub(super) fn after(requests: &[SetupRequest]) -> Option<Self> {
-        let (mut user, mut hello, mut select) = (None, Vec::new(), Vec::new());
+        let mut user = None;
+        let mut hello = Vec::new();
+        let mut select = Vec::new();
         for setup in requests {
             let arguments = split_arguments(&setup.request)?;
             match (Spec::find(arguments.first()?)?.id, &arguments[1..]) {

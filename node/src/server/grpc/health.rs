@@ -28,7 +28,8 @@ impl Health {
 }
 
 fn status_of(store: &dyn KeyValue, service: &str) -> ServingStatus {
-    let (is_known, is_ready) = (KNOWN_SERVICES.contains(&service), store.overview().ready);
+    let is_known = KNOWN_SERVICES.contains(&service);
+    let is_ready = store.overview().ready;
     match (is_known, is_ready) {
         (false, _) => ServingStatus::ServiceUnknown,
         (true, true) => ServingStatus::Serving,
@@ -48,9 +49,11 @@ impl health_server::Health for Health {
     type WatchStream = Pin<Box<dyn Stream<Item = Result<HealthCheckResponse, Status>> + Send>>;
 
     async fn watch(&self, request: Request<HealthCheckRequest>) -> Result<Response<Self::WatchStream>, Status> {
-        let (store, service) = (self.store.clone(), request.into_inner().service);
+        let store = self.store.clone();
+        let service = request.into_inner().service;
         let changes = stream::unfold(None, move |last_sent| {
-            let (store, service) = (store.clone(), service.clone());
+            let store = store.clone();
+            let service = service.clone();
             async move {
                 loop {
                     let status = status_of(&*store, &service);

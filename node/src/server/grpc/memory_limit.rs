@@ -172,7 +172,8 @@ impl HttpBody for ReplyBody {
             let reservation = MemoryReservation::new(account, data.len());
             self.reservation.clear();
             // The count of unread bytes is used to choose which connections to close when memory runs out.
-            let (unread_before, unread_after) = (0, data.len());
+            let unread_before = 0;
+            let unread_after = data.len();
             account.change_unread(unread_before, unread_after);
             Bytes::from_owner(UnreadFrame { data, reservation })
         };
@@ -196,7 +197,8 @@ struct UnreadFrame {
 
 impl Drop for UnreadFrame {
     fn drop(&mut self) {
-        let (unread_before, unread_after) = (self.data.len(), 0);
+        let unread_before = self.data.len();
+        let unread_after = 0;
         self.reservation.account().change_unread(unread_before, unread_after);
     }
 }

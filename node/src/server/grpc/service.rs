@@ -63,7 +63,8 @@ impl Service {
 
     async fn get(&self, caller: &Caller, request: GetRequest) -> Result<GetResponse, Failure> {
         caller.authorize(&[GET, request.key.clone()])?;
-        let (started, options) = (Instant::now(), consistency(request.quorum)?);
+        let started = Instant::now();
+        let options = consistency(request.quorum)?;
         let bytes_max = (request.bytes_max > 0).then_some(request.bytes_max as usize);
         let response = self.read(&request.key, options, decode_context(&request.after)?, bytes_max).await?;
         self.sample(&request.key, Access::Read, response.encoded_len(), started);
@@ -78,7 +79,8 @@ impl Service {
         bytes_max: Option<usize>,
     ) -> Result<GetResponse, Failure> {
         let found = self.store.find(to_stored_key(key), options).await;
-        let (found, now_ms) = (found.map_err(|error| Failure::of_read(&error))?, self.store.now_ms());
+        let found = found.map_err(|error| Failure::of_read(&error))?;
+        let now_ms = self.store.now_ms();
         let Found { object, is_from_fallbacks } = &found;
         if object.is_collection(now_ms) {
             return Err(Failure::of_read(&RequestError::WrongType));
@@ -95,7 +97,8 @@ impl Service {
 
     /// Converts stored values to siblings. The content of a chunked string, such as a large bitmap, may be newer than its value.
     async fn load(&self, key: &Bytes, values: &[Value]) -> Result<Vec<Sibling>, Failure> {
-        let (mut loaded, mut bytes) = (Vec::with_capacity(values.len()), 0);
+        let mut loaded = Vec::with_capacity(values.len());
+        let mut bytes = 0;
         for value in values {
             let string = match siblings::string(value) {
                 None => {
@@ -134,7 +137,8 @@ impl Service {
         if let Some(delay) = self.store.write_delay() {
             delay.await;
         }
-        let (options, write) = (consistency(request.quorum)?, put_write(&request, self.store.now_ms())?);
+        let options = consistency(request.quorum)?;
+        let write = put_write(&request, self.store.now_ms())?;
         let written = self.write(key, write, options, request.value.len()).await?;
         let mut response =
             PutResponse { timestamp: written.timestamp.0, context: written.context.encode(), current: None };
@@ -149,7 +153,8 @@ impl Service {
     async fn delete(&self, caller: &Caller, request: DeleteRequest) -> Result<DeleteResponse, Failure> {
         caller.authorize(&[DEL, request.key.clone()])?;
         self.check_writable()?;
-        let (options, value_bytes) = (consistency(request.quorum)?, 0);
+        let options = consistency(request.quorum)?;
+        let value_bytes = 0;
         let written = self.write(&request.key, delete_write(&request)?, options, value_bytes).await?;
         Ok(DeleteResponse { existed: written.existed })
     }
@@ -189,7 +194,8 @@ impl Service {
         // A scan needs the number of partitions.
         caller.authorize(&[SCAN, Bytes::new()]).or_else(|_| caller.authorize(&ANNULUS_RING))?;
         let view = self.store.ring().ok_or_else(|| Failure::of_read(&RequestError::NoRing))?;
-        let (ring, unreachable) = (view.ring(), self.store.overview().unreachable);
+        let ring = view.ring();
+        let unreachable = self.store.overview().unreachable;
         let names = ring.members.iter().map(|member| member.name.clone());
         Ok(DescribeRingResponse {
             epoch: view.epoch(),

@@ -46,7 +46,8 @@ impl Walk {
 
     /// Describes a partition, or returns `None` if there is no such partition.
     pub(super) fn of_partition(view: &RingView, partition: u32) -> Option<Self> {
-        let (ring, placement) = (view.ring(), view.placement(partition)?);
+        let ring = view.ring();
+        let placement = view.placement(partition)?;
         let replicas = &placement.preference;
         let (old, new) = match &placement.pending {
             Some(pending) if pending.phase == Phase::Filling => (replicas, &pending.list),

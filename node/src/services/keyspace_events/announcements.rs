@@ -36,9 +36,11 @@ impl KeyspaceEvents {
     /// Announces this node's keyspace subscriptions to the other nodes: periodically, and as soon as another node is up.
     pub(crate) async fn announce_periodically(self: Arc<Self>, store: Arc<dyn KeyValue>) {
         let peers_up = || self.peers.all().iter().filter(|peer| peer.is_up()).count();
-        let (mut had_subscribers, mut silent_since) = (false, BTreeMap::new());
+        let mut had_subscribers = false;
+        let mut silent_since = BTreeMap::new();
         loop {
-            let (due, peers_before) = (Instant::now() + ANNOUNCE_INTERVAL, peers_up());
+            let due = Instant::now() + ANNOUNCE_INTERVAL;
+            let peers_before = peers_up();
             let has_subscribers = !self.broker.event_subscriptions().is_empty();
             // Announce once more after the last subscriber has left, so that the other nodes stop sending events.
             if has_subscribers || had_subscribers || self.confirmed.lock().exists {
@@ -84,7 +86,8 @@ impl KeyspaceEvents {
         if !legacy::all_peers_support_events(&self.peers) {
             return Vec::new();
         }
-        let (listeners, peers) = (&self.listeners(), self.peers.all());
+        let listeners = &self.listeners();
+        let peers = self.peers.all();
         self.record(self.ring.incarnation(), listeners.clone());
         let requests = peers.into_iter().map(|peer| async move {
             let node = peer.incarnation();
@@ -103,11 +106,13 @@ impl KeyspaceEvents {
     }
 
     fn listeners(&self) -> Listeners {
-        let (events, mut confirmed) = (&self.broker.events, self.confirmed.lock());
+        let events = &self.broker.events;
+        let mut confirmed = self.confirmed.lock();
         // Take the timestamp before reading the subscriptions. Several announcements may be in flight, and receivers keep the one with
         // the latest timestamp. If the order were reversed, that announcement could lack a subscription that another one includes.
         let announced_at = self.replica.clock.now().0;
-        let (node, subscriptions) = (self.ring.incarnation(), self.broker.event_subscriptions());
+        let node = self.ring.incarnation();
+        let subscriptions = self.broker.event_subscriptions();
         let (classes, set_at) = events.classes();
         if subscriptions.is_empty() {
             *confirmed = Confirmed::default();

@@ -55,7 +55,8 @@ impl PubSub {
 
     async fn prepare_peer(&self, peer: &Arc<Peer>, run: u64, deadline: Instant) -> Result<(), Obstacle> {
         if peer.hello().supports_debts {
-            let (no_key, no_placement_epoch) = (Bytes::new(), 0);
+            let no_key = Bytes::new();
+            let no_placement_epoch = 0;
             let request = peer.request(no_key, no_placement_epoch, Operation::PrepareHandover(self.own_run(run)));
             if let Ok(Ok(reply::Result::Stored(_))) = timeout_at(deadline, request).await {
                 return Ok(());

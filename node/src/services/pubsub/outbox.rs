@@ -66,7 +66,9 @@ impl Drop for Awaited<'_> {
 
 impl Outboxes {
     pub(super) fn new(parts: &NodeParts) -> Self {
-        let (ring, peers, limits) = (parts.ring.clone(), parts.peers.clone(), parts.limits.clone());
+        let ring = parts.ring.clone();
+        let peers = parts.peers.clone();
+        let limits = parts.limits.clone();
         let ledger = Arc::new(Ledger {
             debts: watch::Sender::new(Debts::default()),
             witnessed_version: watch::Sender::new(0),
@@ -128,7 +130,8 @@ impl Outboxes {
     }
 
     fn push_to_all(&self, members: &mut Members, kind: Kind) -> (Vec<Pushed>, Awaited<'_>) {
-        let (awaited, kind) = (Awaited(&self.awaited_bytes, entry_bytes(&kind)), Arc::new(kind));
+        let awaited = Awaited(&self.awaited_bytes, entry_bytes(&kind));
+        let kind = Arc::new(kind);
         awaited.0.fetch_add(awaited.1, Relaxed);
         members.pushed += 1;
         let pushed = members.outboxes.iter().map(|(member, (outbox, _))| {
@@ -243,7 +246,8 @@ impl Outboxes {
 
     /// Returns the number of deliveries, or `None` if the member has not acknowledged the entry in time.
     async fn wait_for(&self, Pushed { outbox, deliveries, .. }: &mut Pushed) -> Option<u64> {
-        let ((peer, count), deadline) = (deliveries.as_mut()?, Instant::now() + self.limits.request_timeout);
+        let (peer, count) = deliveries.as_mut()?;
+        let deadline = Instant::now() + self.limits.request_timeout;
         loop {
             match timeout(self.limits.replica_timeout, &mut *count).await {
                 Ok(count) => return count.ok(),

@@ -62,8 +62,8 @@ impl Sender {
     }
 
     pub(super) async fn run(mut self, peers: Arc<Peers>, member: Uuid) {
-        let (connected, mut debts) =
-            (|| peers.by_incarnation(member).filter(|peer| peer.is_connected()), self.ledger.debts.subscribe());
+        let connected = || peers.by_incarnation(member).filter(|peer| peer.is_connected());
+        let mut debts = self.ledger.debts.subscribe();
         loop {
             while self.outbox.backlog.lock().is_empty()
                 && !connected().is_some_and(|peer| self.lacks_statement(&peer))
@@ -92,7 +92,8 @@ impl Sender {
     }
 
     async fn send_batch(&mut self, peer: &Arc<Peer>) -> Result<(), PeerError> {
-        let (batch, peer_run) = (self.outbox.backlog.lock().next_batch(), peer.hello().run);
+        let batch = self.outbox.backlog.lock().next_batch();
+        let peer_run = peer.hello().run;
         let statement = self.lacks_statement(peer).then(|| self.ledger.debts.borrow().statement());
         let counts = match peer_run {
             0 => legacy::send_each(peer, &batch.entries).await?,
@@ -142,9 +143,12 @@ impl Sender {
                 }),
             });
             let gap = batch.gap.as_ref().map(|(gap, until)| (gap.to_bytes(), age_ms(until)));
-            let (follows_gap, (gap, gap_age_ms)) = (gap.is_some(), gap.unwrap_or_default());
-            let (node, run, first, statement) =
-                (self.node.clone(), self.run, batch.first, statement.cloned().map(Box::new));
+            let follows_gap = gap.is_some();
+            let (gap, gap_age_ms) = gap.unwrap_or_default();
+            let node = self.node.clone();
+            let run = self.run;
+            let first = batch.first;
+            let statement = statement.cloned().map(Box::new);
             request(
                 peer,
                 Messages { node, run, first, follows_gap, entries: entries.collect(), gap, gap_age_ms, statement },
@@ -169,7 +173,8 @@ impl Sender {
 }
 
 async fn request(peer: &Arc<Peer>, messages: Messages) -> Result<Vec<u64>, PeerError> {
-    let (no_key, no_placement_epoch) = (Bytes::new(), 0);
+    let no_key = Bytes::new();
+    let no_placement_epoch = 0;
     match timeout(OUTAGE_MAX, peer.request(no_key, no_placement_epoch, Operation::Messages(messages))).await {
         Ok(Ok(reply::Result::Deliveries(deliveries))) => Ok(deliveries.counts),
         Ok(Err(error)) => Err(error),

@@ -50,9 +50,10 @@ impl Authority {
         if settings.insecure {
             return Ok(Self { connector, signer: None });
         }
-        let (cluster, now) = (settings.cluster.to_string(), UnixTime::now());
-        let (authority, signer) =
-            (annulus_pki::Authority::create(&cluster, now)?, load_or_create_signer(directory)?);
+        let cluster = settings.cluster.to_string();
+        let now = UnixTime::now();
+        let authority = annulus_pki::Authority::create(&cluster, now)?;
+        let signer = load_or_create_signer(directory)?;
         let issue = |role| {
             let addresses = vec![Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
             let subject = Subject { role, dns_names: vec![String::from("localhost")], addresses };

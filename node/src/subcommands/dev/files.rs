@@ -212,7 +212,8 @@ impl Directory {
         }
         let stored: Settings = serde_json::from_slice(&fs::read(&path)?)
             .with_context(|| format!("{} is not readable", path.display()))?;
-        let (r, w) = (requested.r.min(stored.n), requested.w.min(stored.n));
+        let r = requested.r.min(stored.n);
+        let w = requested.w.min(stored.n);
         Ok(Settings { cluster: stored.cluster, partitions: stored.partitions, n: stored.n, r, w, ..requested })
     }
 

@@ -32,7 +32,9 @@ pub async fn scale(directory: &Directory, nodes: usize, n: Option<u8>, no_wait: 
     if no_wait {
         return Ok(());
     }
-    let (mut last_line, mut unacknowledged_polls, mut unchanged_polls) = (String::new(), 0, 0);
+    let mut last_line = String::new();
+    let mut unacknowledged_polls = 0;
+    let mut unchanged_polls = 0;
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         directory.check_running()?;

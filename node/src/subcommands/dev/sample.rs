@@ -64,7 +64,8 @@ async fn write_batch(address: SocketAddr, numbers: Range<usize>) -> anyhow::Resu
 }
 
 fn print_introduction(dir: &Path, settings: &Settings) -> anyhow::Result<()> {
-    let (first, last) = (settings.ports(FIRST_NODE)?, settings.ports(u32::from(settings.n) - 1)?);
+    let first = settings.ports(FIRST_NODE)?;
+    let last = settings.ports(u32::from(settings.n) - 1)?;
     // Ignore errors, so that the load continues if standard output is closed.
     let _ = writeln!(
         std::io::stdout(),

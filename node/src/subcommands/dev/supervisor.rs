@@ -146,7 +146,8 @@ impl Supervisor {
         // Scale the configured `r` and `w` to the requested replication factor.
         let (r, w) = Quorums { n, r, w, sloppy: true }.for_list(usize::from(requested.n));
         let quorums = Quorums { n: requested.n, r: u8::try_from(r)?, w: u8::try_from(w)?, sloppy: true };
-        let (nodes, partitions) = (u32::try_from(requested.nodes)?, PartitionCount::new(partitions)?);
+        let nodes = u32::try_from(requested.nodes)?;
+        let partitions = PartitionCount::new(partitions)?;
         let desired =
             Desired::for_processes(cluster, NODE_NAME_PREFIX, nodes, partitions, quorums, copy_bytes_per_second);
         let threshold_percent = Eviction::THRESHOLD_PERCENT_DEFAULT;
@@ -178,7 +179,8 @@ impl Supervisor {
                 all_running = false;
                 self.startup_restarts += u32::from(self.processes.ring.is_none());
                 if self.startup_restarts > STARTUP_RESTARTS_MAX {
-                    let (name, log) = (node.name(), self.directory.node_log(ordinal));
+                    let name = node.name();
+                    let log = self.directory.node_log(ordinal);
                     bail!("{name} failed to start; are its ports in use? See {}", log.display());
                 }
             }
@@ -285,7 +287,8 @@ impl Supervisor {
     fn print_ready(&self) -> std::io::Result<()> {
         writeln!(stdout(), "ready")?;
         for node in self.nodes.values() {
-            let (name, ports) = (node.name(), node.ports);
+            let name = node.name();
+            let ports = node.ports;
             writeln!(stdout(), "{name}: RESP {}, gRPC {}, HTTP http://{}/ui", ports.resp, ports.grpc, ports.http)?;
         }
         Ok(())

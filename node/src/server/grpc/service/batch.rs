@@ -57,7 +57,8 @@ impl Service {
             }
         });
         let mut operations = pin!(operations.buffered(concurrency));
-        let (mut results, mut bytes) = (Vec::new(), 0);
+        let mut results = Vec::new();
+        let mut bytes = 0;
         while let Some(result) = operations.next().await {
             let result_bytes = result.encoded_len();
             reservation.add(result_bytes);
@@ -84,7 +85,8 @@ impl Service {
             None => Err(Failure::invalid("the operation is empty")),
         };
         let to_error = |failure: Failure| {
-            let (code, reason) = (failure.code as i32, failure.reason().to_owned());
+            let code = failure.code as i32;
+            let reason = failure.reason().to_owned();
             AnyResult::Error(OperationError { code, message: failure.message, reason })
         };
         OperationResult { result: Some(result.unwrap_or_else(to_error)) }

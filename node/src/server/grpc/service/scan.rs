@@ -40,7 +40,9 @@ impl Service {
         let page =
             self.store.scan(request.partition, after, items_max as usize, consistency(request.quorum)?).await;
         let page = page.map_err(|error| Failure::of_read(&error))?;
-        let (mut items, mut bytes, mut last_listed) = (Vec::new(), 0, None::<&Bytes>);
+        let mut items = Vec::new();
+        let mut bytes = 0;
+        let mut last_listed = None::<&Bytes>;
         for (stored, object) in &page.items {
             let Some(key) = readable_key(stored).filter(|_| object.is_live_at(self.store.now_ms())) else {
                 continue;
