@@ -302,8 +302,7 @@ impl ActionExecutor<'_> {
         if let Some(name) = build::obsolete_certificate(self.cluster, self.snapshot.stateful_set.as_ref()) {
             self.remove::<Certificate>(&name).await?;
         }
-        let any_resource_version = None;
-        let result = self.apply_stateful_set(replicas, decommissioned, any_resource_version).await;
+        let result = self.apply_stateful_set(replicas, decommissioned, /* any_resource_version */ None).await;
         applied.generation = record_rejection(result, rejections)?.and_then(|result| result.generation);
         Ok(())
     }

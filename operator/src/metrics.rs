@@ -120,11 +120,20 @@ impl Default for Metrics {
     }
 }
 
+/// How a reconciliation has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ReconcileOutcome {
+    /// Without an error.
+    Succeeded,
+    /// With an error, so it will be retried.
+    Failed,
+}
+
 impl Metrics {
     /// Records one reconciliation.
-    pub fn record_reconcile(&self, cluster: &ClusterLabels, duration: Duration, failed: bool) {
+    pub fn record_reconcile(&self, cluster: &ClusterLabels, duration: Duration, outcome: ReconcileOutcome) {
         self.reconciles.get_or_create(cluster).inc();
-        self.reconcile_errors.get_or_create(cluster).inc_by(u64::from(failed));
+        self.reconcile_errors.get_or_create(cluster).inc_by(u64::from(outcome == ReconcileOutcome::Failed));
         self.reconcile_duration.observe(duration.as_secs_f64());
     }
 
@@ -247,8 +256,7 @@ impl Metrics {
     /// Removes the series that describe a running cluster, so that no alert expects it to serve or to make progress.
     fn remove_activity(&self, cluster: &ClusterLabels) {
         self.record_failures(cluster, &[]);
-        let no_backups = None;
-        self.record_backups(cluster, no_backups);
+        self.record_backups(cluster, /* no_backups */ None);
         for family in [&self.restore_up_to, &self.available, &self.partitions_left] {
             family.remove(cluster);
         }

@@ -28,8 +28,7 @@ pub struct ScheduleError(String);
 pub fn next(schedule: &str, after: Timestamp) -> Result<Option<Timestamp>, ScheduleError> {
     let cron = parse(schedule).ok_or_else(|| ScheduleError(schedule.to_owned()))?;
     let after = DateTime::from_timestamp(after.as_second(), 0);
-    let is_inclusive = false;
-    let next = after.and_then(|after| cron.find_next_occurrence(&after, is_inclusive).ok());
+    let next = after.and_then(|after| cron.find_next_occurrence(&after, /* is_inclusive */ false).ok());
     Ok(next.and_then(|next| Timestamp::from_second(next.timestamp()).ok()))
 }
 

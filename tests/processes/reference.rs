@@ -2,7 +2,7 @@
 //! regenerates the pages.
 
 use annulus_operator::crd;
-use annulus_operator::metrics::{ClusterLabels, Metrics};
+use annulus_operator::metrics::{ClusterLabels, Metrics, ReconcileOutcome};
 use annulus_pki::{Authority, Bundle, RingSigner, Role, Subject, UnixTime};
 use annulus_planner::Reason;
 use annulus_tests::kvc::sibling_binary;
@@ -317,8 +317,7 @@ fn metrics_reference_matches_the_node_and_the_operator() -> anyhow::Result<()> {
     let operator = Metrics::default();
     let cluster = ClusterLabels { namespace: String::from("default"), name: String::from("demo") };
     // Record sample values, because a labelled metric appears only once it has a value.
-    let failed = false;
-    operator.record_reconcile(&cluster, Duration::ZERO, failed);
+    operator.record_reconcile(&cluster, Duration::ZERO, ReconcileOutcome::Succeeded);
     let backup = crd::BackupStatus { due: Some(Time(Timestamp::UNIX_EPOCH)), ..crd::BackupStatus::default() };
     let restore = crd::RestoreStatus { up_to: Some(Time(Timestamp::UNIX_EPOCH)), ..crd::RestoreStatus::default() };
     let (backup, restore) = (Some(backup), Some(restore));

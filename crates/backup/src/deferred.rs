@@ -129,8 +129,7 @@ impl Deferred {
         match object {
             Some(object) => converter.add_deferred(stored_key, object),
             None => {
-                let unknown_bytes = 0;
-                missing.push((stored_key, unknown_bytes));
+                missing.push((stored_key, /* unknown_bytes */ 0));
             }
         }
         let is_refetched = !missing.is_empty();

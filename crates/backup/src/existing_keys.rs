@@ -91,8 +91,7 @@ impl ExistingKeys {
         wait_max: Duration,
         progress: &Progress,
     ) -> Result<Self, Error> {
-        let default_rate_limit = None;
-        let reader = Arc::new(Reader::new(cluster, default_rate_limit, wait_max));
+        let reader = Arc::new(Reader::new(cluster, /* default_rate_limit */ None, wait_max));
         let cluster_bytes = reader.wait_for_replicas(progress).await?;
         let span_length = span_slots(cluster_bytes);
         Ok(Self { reader, span_length, next_slot: 0, keys: BTreeMap::new(), libraries: Vec::new() })
@@ -145,10 +144,9 @@ impl ExistingKeys {
         let last = self.next_slot.saturating_add(self.span_length).min(SLOTS) - 1;
         let (sender, mut batches) = mpsc::channel::<Digests>(1);
         // Only a backup that is being taken has a number, which it gets by registering with the nodes.
-        let backup_number = None;
         let reading = AbortOnDropHandle::new(tokio::spawn(self.reader.clone().read(
             self.next_slot..=last,
-            backup_number,
+            /* backup_number */ None,
             sender,
         )));
         let mut all = Digests::default();

@@ -237,8 +237,7 @@ async fn load_files(
     }
     for (location, bytes, manifest_entry) in files(source).into_iter().skip(marker.files) {
         // Keys are written without comparing them with the cluster's keys.
-        let sync_state = None;
-        loader.restore_file(&location, bytes, manifest_entry, &mut modes, sync_state).await?;
+        loader.restore_file(&location, bytes, manifest_entry, &mut modes, /* sync_state */ None).await?;
         // A later attempt must read a file with skipped keys again, to restore or report them.
         if is_full && loader.progress.report().skipped.is_empty() {
             marker.files += 1;

@@ -93,8 +93,7 @@ const SEEDS: u64 = 4;
 #[must_use]
 pub fn claim(lists: &[Vec<MemberIndex>], members: &[Candidate], n: usize) -> Claim {
     let problem = Problem::new(lists, members, n);
-    let first_seed = 0;
-    let mut best = arrange(&problem, first_seed);
+    let mut best = arrange(&problem, /* first_seed */ 0);
     for seed in 1..SEEDS {
         // Stop if the arrangement is perfect: its cost, a weighted sum of defects such as spacing violations, is zero. Also stop if no
         // partition has to change owner, because all seeds then give the same arrangement.

@@ -381,8 +381,7 @@ impl ReadQuorum {
     pub fn progress(&self) -> Progress {
         let may_succeed = |member: &&MemberIndex| self.responded.contains(member) || !self.failed.contains(member);
         let possible = self.list.members.iter().filter(may_succeed).count();
-        let list_index = 0;
-        self.list.progress(list_index, self.responded.len(), possible)
+        self.list.progress(/* list_index */ 0, self.responded.len(), possible)
     }
 
     /// Returns the members that have not responded, in list order.

@@ -201,11 +201,10 @@ impl Accounting {
 /// Returns the size of the table files that compactions have replaced, but that snapshots still keep on disk.
 fn replaced_bytes(store: &Store) -> u64 {
     // Starting at table ID 0 includes all such files.
-    let first_table_id = 0;
     store
         .managed_trees()
         .filter(|tree| tree.has_old_versions())
-        .map(|tree| tree.transient_bytes(first_table_id))
+        .map(|tree| tree.transient_bytes(/* first_table_id */ 0))
         .sum()
 }
 

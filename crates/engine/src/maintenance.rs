@@ -67,8 +67,6 @@ impl Maintenance {
         read_only_below_bytes: Option<u64>,
     ) -> Self {
         let released_at = Instant::now();
-        let released_at_bytes = 0;
-        let oldest_journal = None;
         Self {
             store,
             compactions,
@@ -76,8 +74,8 @@ impl Maintenance {
             journal_bytes_max,
             read_only_below_bytes,
             released_at,
-            released_at_bytes,
-            oldest_journal,
+            released_at_bytes: 0,
+            oldest_journal: None,
         }
     }
 

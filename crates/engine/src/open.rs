@@ -104,10 +104,9 @@ fn open_trees(database: Database) -> Result<Option<OpenedTrees>, fjall::Error> {
 /// memtables. A read-only store has no background threads that flush, so without this function a commit could block forever.
 fn flush_recovered(opened: &OpenedTrees) -> Result<(), fjall::Error> {
     // A flush may drop the overwritten versions below a given sequence number. With zero, it drops none.
-    let keep_all_versions = 0;
     let trees = opened.spaces.iter().chain(opened.shards.get().into_iter().flatten());
     for keyspace in trees.map(|tree| &tree.keyspace).filter(|keyspace| keyspace.sealed_memtable_count() > 2) {
-        keyspace.tree.flush(&keyspace.tree.get_flush_lock(), keep_all_versions)?;
+        keyspace.tree.flush(&keyspace.tree.get_flush_lock(), /* keep_all_versions */ 0)?;
     }
     Ok(())
 }

@@ -121,8 +121,7 @@ fn create_first_ring<'a>(
     for ordinal in 0..desired.replicas {
         match founding_member(desired, observed, ordinal) {
             Ok((pod, node)) => {
-                let previous_member = None;
-                members.push(desired_ring::desired_member(desired, pod, node, previous_member));
+                members.push(desired_ring::desired_member(desired, pod, node, /* previous_member */ None));
             }
             Err(reason) => waiting.push(reason),
         }

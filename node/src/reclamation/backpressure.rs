@@ -5,7 +5,7 @@
 //! requesting node crashes.
 
 use annulus_proto::v1::{DelayWrites, request::Operation};
-use annulus_replication::peers::Peers;
+use annulus_replication::peers::{NO_PLACEMENT_EPOCH, Peers};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
@@ -75,9 +75,8 @@ impl Backpressure {
         if is_request_due {
             for peer in self.peers.all().into_iter().filter(|peer| peer.is_up()) {
                 let no_key = Bytes::new();
-                let no_placement_epoch = 0;
                 // Ignore errors and the reply: the request is sent again after `RENEWAL_INTERVAL`.
-                let _ = peer.send(no_key, no_placement_epoch, Operation::DelayWrites(DelayWrites {}), drop);
+                let _ = peer.send(no_key, NO_PLACEMENT_EPOCH, Operation::DelayWrites(DelayWrites {}), drop);
             }
         }
     }

@@ -11,6 +11,7 @@ use annulus_proto::v1::{GetIdleTimes, reply, request::Operation};
 use annulus_redis::collections::{PageKey, referenced_collections};
 use annulus_redis::database::Database;
 use annulus_redis::eviction::Version;
+use annulus_replication::peers::NO_PLACEMENT_EPOCH;
 use annulus_replication::replica::{Replica, slot_token};
 use annulus_replication::ring_state::InstalledRing;
 use annulus_replication::storage::{EngineError, Keyspace, ScanRange};
@@ -231,8 +232,7 @@ impl Sample {
 async fn idle_times_ms(collector: &Collector, member: Option<MemberIndex>, tokens: Vec<u64>) -> Vec<u64> {
     let Some(peer) = member.and_then(|member| collector.leader.peers.by_index(member)) else { return Vec::new() };
     let no_key = Bytes::new();
-    let no_placement_epoch = 0;
-    let request = peer.request(no_key, no_placement_epoch, Operation::GetIdleTimes(GetIdleTimes { tokens }));
+    let request = peer.request(no_key, NO_PLACEMENT_EPOCH, Operation::GetIdleTimes(GetIdleTimes { tokens }));
     match tokio::time::timeout(IDLE_TIMES_TIMEOUT, request).await {
         Ok(Ok(reply::Result::IdleTimes(times))) => times.idle_ms,
         _ => Vec::new(),

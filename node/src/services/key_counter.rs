@@ -8,7 +8,7 @@ use annulus_proto::v1::{GetStatistics, reply, request::Operation};
 use annulus_redis::database::Database;
 use annulus_redis::store::{Consistency, RequestError};
 use annulus_replication::coordinator::{Coordinator, QUORUM_RETRY_DELAY, Responses};
-use annulus_replication::peers::{PeerError, Peers};
+use annulus_replication::peers::{NO_PLACEMENT_EPOCH, PeerError, Peers};
 use annulus_replication::replica::{Replica, ReplicaError, slot_token};
 use annulus_replication::ring_state::{InstalledRing, RingState};
 use bytes::Bytes;
@@ -169,8 +169,7 @@ impl KeyCounter {
         let request = GetStatistics { database, unreachable, with_requests: false };
         // The request concerns no particular key or partition.
         let no_key = Bytes::new();
-        let no_placement_epoch = 0;
-        let response = peer.request(no_key, no_placement_epoch, Operation::GetStatistics(request));
+        let response = peer.request(no_key, NO_PLACEMENT_EPOCH, Operation::GetStatistics(request));
         let response =
             timeout(self.limits.replica_timeout, response).await.map_err(|elapsed| elapsed.to_string())?;
         match response.map_err(|error| error.to_string())? {

@@ -121,10 +121,9 @@ impl KeyspaceEvents {
         let has_any = |subscription, prefix: &'static [u8]| async move {
             // Without a requesting client, this includes the subscribers of all reachable nodes.
             let names = NameFilter::Matching([prefix, b"*"].concat().into());
-            let client = None;
             let all_tenants = Bytes::new();
             let (counts, is_complete) =
-                self.pubsub.count_subscribers(subscription, names, client, all_tenants).await;
+                self.pubsub.count_subscribers(subscription, names, /* client */ None, all_tenants).await;
             !counts.is_empty() || !is_complete
         };
         has_any(Subscription::Channel, CHANNEL_PREFIX).await || has_any(Subscription::Pattern, b"").await

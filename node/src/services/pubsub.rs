@@ -24,7 +24,7 @@ use annulus_redis::broker::events::{EventClasses, KeyEvent};
 use annulus_redis::broker::handover::Origin;
 use annulus_redis::broker::{Broker, Gap, Message, NameFilter, Subscription};
 use annulus_redis::store::RequestError;
-use annulus_replication::peers::{Peer, Peers};
+use annulus_replication::peers::{NO_PLACEMENT_EPOCH, Peer, Peers};
 use annulus_replication::ring_state::RingState;
 use bytes::Bytes;
 use futures::future::join_all;
@@ -140,9 +140,8 @@ impl PubSub {
 
     async fn ask_witness(&self, peer: &Arc<Peer>, run: &Run) -> Option<Statement> {
         let no_key = Bytes::new();
-        let no_placement_epoch = 0;
         let is_asked = peer.hello().supports_debts;
-        let request = || peer.request(no_key, no_placement_epoch, Operation::FindStatement(run.clone()));
+        let request = || peer.request(no_key, NO_PLACEMENT_EPOCH, Operation::FindStatement(run.clone()));
         match timeout(self.limits.request_timeout, is_asked.then(request)?).await {
             Ok(Ok(reply::Result::Statement(statement))) => Some(statement),
             // A witness that has shut down has forgotten everything.

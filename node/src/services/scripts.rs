@@ -7,7 +7,7 @@
 use crate::parts::NodeParts;
 use annulus_proto::v1::{Scripts, failure, reply, request::Operation, scripts};
 use annulus_redis::script_cache::{Digest, Script, ScriptCache, parse_digest};
-use annulus_replication::peers::{Peer, Peers, failure_reply};
+use annulus_replication::peers::{NO_PLACEMENT_EPOCH, Peer, Peers, failure_reply};
 use annulus_replication::replica::Replica;
 use bytes::Bytes;
 use futures::stream::{FuturesUnordered, StreamExt};
@@ -160,8 +160,7 @@ impl SharedScripts {
 
     async fn request(&self, peer: &Arc<Peer>, operation: Operation) -> Option<reply::Result> {
         let no_key = Bytes::new();
-        let no_placement_epoch = 0;
-        timeout(self.reply_timeout, peer.request(no_key, no_placement_epoch, operation)).await.ok()?.ok()
+        timeout(self.reply_timeout, peer.request(no_key, NO_PLACEMENT_EPOCH, operation)).await.ok()?.ok()
     }
 
     fn message(&self, scripts: &[Script]) -> Scripts {

@@ -112,8 +112,6 @@ impl Statistics {
         let incarnation = uuid_bytes(incarnation);
         let keys = self.key_counter.keys_owned();
         // Only `handle_request` fills in these fields.
-        let keys_including_unreachable = None;
-        let database = 0;
         let metrics = request.with_requests.then_some(&*self.client_metrics);
         NodeStatistics {
             incarnation,
@@ -123,8 +121,8 @@ impl Statistics {
             moved_bytes,
             disk_bytes_free,
             disk_bytes_total,
-            keys_including_unreachable,
-            database,
+            keys_including_unreachable: None,
+            database: 0,
             symptoms: self.peers.symptoms(),
             copied_partitions: metrics.map_or(0, |_| self.copier.copied_partitions()),
             requests: metrics.map(FrontEndMetrics::requests),

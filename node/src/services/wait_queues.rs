@@ -39,6 +39,13 @@ pub(crate) struct WaitQueues {
     quorum: Arc<QuorumClient>,
 }
 
+/// What a client does with its wait queues.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum QueueChange {
+    Join,
+    Leave,
+}
+
 impl WaitQueues {
     pub(crate) fn new(parts: &NodeParts) -> Self {
         Self {
@@ -92,20 +99,17 @@ impl WaitQueues {
     /// queues has no usable owner.
     pub(crate) fn join(&self, awaited: &[AwaitedKey], position: WaitPosition) -> Option<BoxFuture<'static, ()>> {
         let woken = self.replica.observers.wait_queues.register_client(position.number);
-        let is_leaving = false;
-        self.notify_queue_owners(awaited, position, is_leaving).then(|| woken.map(drop).boxed())
+        self.notify_queue_owners(awaited, position, QueueChange::Join).then(|| woken.map(drop).boxed())
     }
 
     /// Removes a client from its wait queues.
     pub(crate) fn leave(&self, awaited: &[AwaitedKey], position: WaitPosition) {
         self.replica.observers.wait_queues.unregister_client(position.number);
-        let is_leaving = true;
-        self.notify_queue_owners(awaited, position, is_leaving);
+        self.notify_queue_owners(awaited, position, QueueChange::Leave);
     }
 
-    /// Notifies the owner of each queue that a client is waiting or, with `is_leaving`, has stopped waiting. Returns whether all the
-    /// notifications could be sent.
-    fn notify_queue_owners(&self, awaited: &[AwaitedKey], position: WaitPosition, is_leaving: bool) -> bool {
+    /// Notifies the owner of each queue that a client joins or leaves it. Returns whether all the notifications could be sent.
+    fn notify_queue_owners(&self, awaited: &[AwaitedKey], position: WaitPosition, change: QueueChange) -> bool {
         let Some(installed) = self.ring.load() else { return false };
         let peer = |member: MemberIndex| self.peers.by_index(member).filter(|peer| peer.is_up());
         let mut by_owner: BTreeMap<MemberIndex, Vec<wait::Key>> = BTreeMap::new();
@@ -119,7 +123,8 @@ impl WaitQueues {
         let node = uuid_bytes(self.ring.incarnation());
         let is_slot_lock = awaited.iter().any(AwaitedKey::is_slot_lock);
         by_owner.into_iter().all(|(owner, keys)| {
-            let wait = Wait { keys, since_ms, node: node.clone(), number, is_leaving };
+            let wait =
+                Wait { keys, since_ms, node: node.clone(), number, is_leaving: change == QueueChange::Leave };
             match peer(owner) {
                 // The owner is this node.
                 None => self.handle_wait(&wait).is_some(),

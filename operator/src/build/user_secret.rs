@@ -55,8 +55,7 @@ pub fn user_secret_owners(cluster: &KeyValueCluster, volumes: &[Volume]) -> Vec<
 /// Builds the default user's Secret. The additions from a Secret template in the spec are applied separately, by `apply_template`.
 #[must_use]
 pub fn user_secret(cluster: &KeyValueCluster, password: &str) -> Secret {
-    let database = 0;
-    let mut data = connection_entries(cluster, DEFAULT_USER, password, database);
+    let mut data = connection_entries(cluster, DEFAULT_USER, password, /* database */ 0);
     let hash = sha256(password);
     data.insert(
         ACL_KEY.to_owned(),

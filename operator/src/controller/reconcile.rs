@@ -14,6 +14,7 @@ use crate::apply::{ActionExecutor, Applied, ApplyError};
 use crate::build::{self, DesiredObjects};
 use crate::crd::KeyValueCluster;
 use crate::events;
+use crate::metrics::ReconcileOutcome;
 use crate::nodes::NodeClient;
 use crate::observe::{ObserveError, Snapshot, observe};
 use crate::ownership::template_editor;
@@ -43,8 +44,7 @@ pub(super) async fn reconcile(
     let api: Api<KeyValueCluster> =
         Api::namespaced(operator.client.clone(), &cached.namespace().unwrap_or_default());
     let live = api.get_opt(&cached.name_any()).await.map_err(|source| {
-        let failed = true;
-        operator.metrics.record_reconcile(&labels(&cached), started.elapsed(), failed);
+        operator.metrics.record_reconcile(&labels(&cached), started.elapsed(), ReconcileOutcome::Failed);
         ObserveError { target: "the KeyValueCluster", source }
     })?;
     let Some(cluster) = live.filter(|live| live.metadata.deletion_timestamp.is_none()) else {
@@ -55,7 +55,8 @@ pub(super) async fn reconcile(
         return Ok(Action::await_change());
     };
     let result = reconcile_cluster(&operator, &cluster).await;
-    operator.metrics.record_reconcile(&labels(&cluster), started.elapsed(), result.is_err());
+    let outcome = if result.is_ok() { ReconcileOutcome::Succeeded } else { ReconcileOutcome::Failed };
+    operator.metrics.record_reconcile(&labels(&cluster), started.elapsed(), outcome);
     result
 }
 

@@ -63,8 +63,7 @@ impl Object {
     /// Like [`visible`](Self::visible), but a value that has expired still counts as existing.
     #[must_use]
     pub fn visible_ignoring_expiry(&self) -> Option<Visible<'_>> {
-        let before_any_expiry_ms = 0;
-        self.visible(before_any_expiry_ms)
+        self.visible(/* before_any_expiry_ms */ 0)
     }
 
     /// Returns the client's view at `now_ms`, or `None` if the key does not exist.

@@ -200,8 +200,7 @@ impl Bitmap {
             return Ok(store.delete(key.clone()).await.map(drop)?);
         }
         if self.length <= store.limits().value_bytes_max {
-            let no_expiry = None;
-            return string::write(store, key, self.to_bytes(), no_expiry).await;
+            return string::write(store, key, self.to_bytes(), /* no_expiry */ None).await;
         }
         let mut string = StoredString::new(store, key);
         string.extend_to(self.length).await?;

@@ -112,10 +112,9 @@ pub(crate) async fn delex(store: &Store<'_>, arguments: &[Bytes]) -> Result<Repl
             .ok_or(CommandError::Fixed("ERR Invalid condition"))??,
         _ => return Err(CommandError::Arity(String::from("delex"))),
     };
-    let new_value = None;
     let no_expiry = Expiry::At(None);
-    let returns_previous = false;
-    let outcome = replace_if(store, key, new_value, no_expiry, condition, returns_previous).await?;
+    let outcome =
+        replace_if(store, key, /* new_value */ None, no_expiry, condition, /* returns_previous */ false).await?;
     // IFNE and IFDNE hold for a missing key, but nothing is deleted then, so the reply also depends on `existed`.
     Ok(Reply::Integer(i64::from(matches!(outcome, Outcome::Replaced { done: true, existed: true, .. }))))
 }

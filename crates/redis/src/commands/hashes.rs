@@ -49,8 +49,9 @@ pub(crate) async fn hset(
 /// `HSETNX key field value`
 pub(crate) async fn hsetnx(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     // The field must not exist. If it does, `set` writes nothing and returns `None`.
-    let new_expiry = None;
-    let added = hash::set(store, &arguments[1], &arguments[2..], FieldCondition::NoneExists, new_expiry).await?;
+    let added =
+        hash::set(store, &arguments[1], &arguments[2..], FieldCondition::NoneExists, /* new_expiry */ None)
+            .await?;
     Ok(Reply::Integer(i64::from(added.is_some())))
 }
 

@@ -29,8 +29,7 @@ pub(crate) async fn delete_each(store: &Store<'_>, keys: &[Bytes]) -> (HashSet<B
     let keys: Vec<Bytes> = keys.iter().cloned().collect::<HashSet<_>>().into_iter().collect();
     // Writing the value `None` deletes a key.
     let deletions = keys.clone().into_iter().map(|key| (key, None));
-    let expires_at_ms = None;
-    let results = store.overwrite_all(deletions, expires_at_ms).await;
+    let results = store.overwrite_all(deletions, /* expires_at_ms */ None).await;
     let existed = results.iter().map(|result| result.as_ref().is_ok_and(|written| written.existed));
     let deleted = keys.into_iter().zip(existed).filter_map(|(key, existed)| existed.then_some(key)).collect();
     (deleted, store.combine_results(results.into_iter().map(|result| result.map(drop))))

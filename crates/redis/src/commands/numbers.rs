@@ -47,9 +47,7 @@ pub(crate) async fn overwrite_keeping_ttl(
     value: Bytes,
 ) -> Result<(), CommandError> {
     let precondition = Condition::Always;
-    let returns_old_value = false;
-    let change =
-        Change::Replace { bytes: Some(value), expiry: Expiry::Keep, only: precondition, read: returns_old_value };
+    let change = Change::Replace { bytes: Some(value), expiry: Expiry::Keep, only: precondition, read: false };
     store.change(key, change).await.map(drop)
 }
 

@@ -80,6 +80,5 @@ pub async fn stored_classes(store: &dyn KeyValue) -> Result<(EventClasses, u64),
 /// Stores which classes of keyspace events are enabled.
 pub(crate) async fn set_classes(store: &dyn KeyValue, classes: EventClasses) -> Result<(), RequestError> {
     let store = Store::for_database(store, Database::SCRIPTS);
-    let no_expiry = None;
-    store.overwrite(EVENT_CLASSES_KEY.into(), classes.to_string().into(), no_expiry).await.map(drop)
+    store.overwrite(EVENT_CLASSES_KEY.into(), classes.to_string().into(), /* no_expiry */ None).await.map(drop)
 }

@@ -92,8 +92,9 @@ pub(crate) async fn scan_page(
 
 /// `KEYS pattern`
 pub(crate) async fn keys(store: &Store<'_>, pattern: &Bytes) -> Result<Reply, CommandError> {
-    let start_cursor = 0;
-    Ok(Reply::Array(matching_keys(store, pattern, start_cursor).await?.into_iter().map(Reply::Bulk).collect()))
+    Ok(Reply::Array(
+        matching_keys(store, pattern, /* start_cursor */ 0).await?.into_iter().map(Reply::Bulk).collect(),
+    ))
 }
 
 /// Returns all keys that match a pattern, starting at `cursor`. Fails if they exceed the maximum reply size.
@@ -112,8 +113,7 @@ pub(crate) async fn matching_keys(
         let page =
             walk(store.cluster()?, database, store.scope.consistency, &view, from, COUNT_MAX, PARTITIONS_MAX)
                 .await?;
-        let any_kind = None;
-        let keys = page.matching_readable_keys(store.user, Some(pattern), any_kind);
+        let keys = page.matching_readable_keys(store.user, Some(pattern), /* any_kind */ None);
         bytes += keys.iter().map(Bytes::len).sum::<usize>();
         if bytes > bytes_max {
             return Err(CommandError::ReplyTooLarge { bytes_max });
@@ -153,9 +153,11 @@ pub(crate) async fn random_key(store: &Store<'_>) -> Result<Reply, CommandError>
             let page =
                 walk(store.cluster()?, database, store.scope.consistency, &view, from, count, PARTITIONS_MAX)
                     .await?;
-            let any_pattern = None;
-            let any_kind = None;
-            if let Some(key) = page.matching_readable_keys(store.user, any_pattern, any_kind).into_iter().next() {
+            if let Some(key) = page
+                .matching_readable_keys(store.user, /* any_pattern */ None, /* any_kind */ None)
+                .into_iter()
+                .next()
+            {
                 return Ok(Reply::Bulk(key));
             }
             // Enlarge the next page, because most keys may be deleted, or unreadable for this user.

@@ -56,9 +56,8 @@ async fn list_keys(store: &Store<'_>, slot: u16, limit: usize) -> Result<Reply, 
         let page = scan_slot(store, slot, from, page_size).await?;
         // Enlarge the next page, because most scanned keys may be deleted, or not readable by this user.
         page_size = (page_size * 4).min(COUNT_MAX);
-        let any_pattern = None;
-        let any_type = None;
-        let mut keys = page.matching_readable_keys(store.user, any_pattern, any_type);
+        let mut keys =
+            page.matching_readable_keys(store.user, /* any_pattern */ None, /* any_type */ None);
         keys.truncate(limit - found.len());
         bytes += keys.iter().map(Bytes::len).sum::<usize>();
         if bytes > bytes_max {

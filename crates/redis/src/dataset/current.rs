@@ -99,9 +99,9 @@ pub async fn remove(store: &dyn KeyValue, key: &Key) -> Result<(), RequestError>
 pub async fn scan_keys(store: &dyn KeyValue, cursor: u64) -> Result<KeyPage, RequestError> {
     let ring = store.ring().ok_or(RequestError::NoRing)?;
     // A sloppy scan could miss keys.
-    let all_databases = None;
     let strict = Consistency { strict: true, ..Consistency::default() };
-    let page = scan::walk(store, all_databases, strict, &ring, cursor, PAGE_KEYS, PAGE_PARTITIONS_MAX).await?;
+    let page =
+        scan::walk(store, /* all_databases */ None, strict, &ring, cursor, PAGE_KEYS, PAGE_PARTITIONS_MAX).await?;
     let existing = page.items.iter().filter(|item| item.exists).map(|item| &item.key);
     let client_data =
         existing.filter(|stored| Database::of_key(stored).is_client_database() || is_moved_value(stored));

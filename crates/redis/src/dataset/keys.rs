@@ -340,9 +340,13 @@ async fn write_parts(
     Split { first, rest }: Split,
 ) -> Result<(), PutError> {
     let renew = || vec![argument("EXPIRE"), key.clone(), argument(TEMPORARY_KEY_TTL_SECONDS)];
-    let expires_at_ms = None;
-    execute(store, database, key, vec![restore_command(key, &first, expires_at_ms, IfExists::Replace), renew()])
-        .await?;
+    execute(
+        store,
+        database,
+        key,
+        vec![restore_command(key, &first, /* expires_at_ms */ None, IfExists::Replace), renew()],
+    )
+    .await?;
     let mut remaining: Vec<Part> = rest.into_iter().rev().collect();
     while let Some(part) = remaining.pop() {
         // If the earlier parts are gone, this one creates a new key.
@@ -483,8 +487,7 @@ pub async fn put_libraries(
     }
     for code in codes {
         let name = parse_name(code).unwrap_or_else(|_| excerpt(Some(code)));
-        let client_command = None;
-        match functions.load(store, code, if_exists == IfExists::Replace, client_command).await {
+        match functions.load(store, code, if_exists == IfExists::Replace, /* client_command */ None).await {
             Ok(_) => {}
             Err(CommandError::Request(error)) => return Err(error),
             Err(error) if error == already_exists(&name) => {}

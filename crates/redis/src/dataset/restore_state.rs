@@ -63,6 +63,5 @@ pub async fn metadata(store: &dyn KeyValue, name: &str) -> Result<Option<Bytes>,
 /// # Errors
 /// Returns the store's [`RequestError`].
 pub async fn set_metadata(store: &dyn KeyValue, name: &str, text: Bytes) -> Result<(), RequestError> {
-    let expires_at_ms = None;
-    scripts_database(store).overwrite(Bytes::from(name.to_owned()), text, expires_at_ms).await.map(drop)
+    scripts_database(store).overwrite(Bytes::from(name.to_owned()), text, /* expires_at_ms */ None).await.map(drop)
 }

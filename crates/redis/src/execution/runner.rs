@@ -78,8 +78,7 @@ impl Runner {
 
 impl ProgramRunner for Runner {
     fn run(&self, program: &Bytes, snapshot: &Snapshot) -> ProgramOutcome {
-        let interrupt_at = None;
-        self.run_until(interrupt_at, program, snapshot)
+        self.run_until(/* interrupt_at */ None, program, snapshot)
             .unwrap_or_else(|| failure(&CommandError::Fixed(TIME_LIMIT_ERROR)))
     }
 

@@ -148,9 +148,11 @@ impl ClientLister for ServerClientLister {
         let now_ms = server.store.now_ms();
         let mut lines = String::new();
         // The caller is connected to another node, so use an ID that no connection has.
-        let caller_id = 0;
-        for client in
-            server.clients.all().iter().filter(|client| filter.matches(client, caller_id, SkipMe::No, now_ms))
+        for client in server
+            .clients
+            .all()
+            .iter()
+            .filter(|client| filter.matches(client, /* caller_id */ 0, SkipMe::No, now_ms))
         {
             if lines.len() >= LISTED_BYTES_MAX {
                 break;

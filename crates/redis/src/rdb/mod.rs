@@ -148,8 +148,7 @@ fn verify_footer(payload: &[u8]) -> Result<(&[u8], u32), RdbError> {
 /// # Errors
 /// Returns an [`RdbError`] if the payload is invalid or Annulus cannot store the value.
 pub fn restore(payload: &[u8]) -> Result<Value, RdbError> {
-    let now_ms = 0;
-    decode(payload, DECOMPRESSED_BYTES_MAX)?.into_value(now_ms).map_err(RdbError::Unsupported)
+    decode(payload, DECOMPRESSED_BYTES_MAX)?.into_value(/* now_ms */ 0).map_err(RdbError::Unsupported)
 }
 
 /// Decodes a DUMP payload from a Redis server, without a size limit. Omits the hash fields and members that have expired by

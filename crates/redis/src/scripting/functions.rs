@@ -261,14 +261,12 @@ impl Functions {
     pub(crate) async fn put(&self, store: &dyn KeyValue, codes: &[Bytes]) -> Result<(), CommandError> {
         let added: Vec<_> =
             codes.iter().map(|code| Library::load(code).map(Arc::new)).collect::<Result<_, _>>()?;
-        let no_command = None;
-        self.change(store, no_command, |libraries| put(libraries, added.clone())).await
+        self.change(store, /* no_command */ None, |libraries| put(libraries, added.clone())).await
     }
 
     /// Deletes all libraries.
     pub(crate) async fn flush(&self, store: &dyn KeyValue) -> Result<(), CommandError> {
-        let no_command = None;
-        self.change(store, no_command, |libraries| {
+        self.change(store, /* no_command */ None, |libraries| {
             libraries.clear();
             Ok(())
         })

@@ -140,8 +140,7 @@ pub(crate) async fn execute(
             let store = scripts_database(store);
             // Add the SHA-1 to its index set first, so that SCRIPT FLUSH can find every stored script.
             store.change(&index_key(&sha), Change::AddMembers(vec![Bytes::from(sha.clone())])).await?;
-            let expires_at_ms = None;
-            store.overwrite(Bytes::from(sha.clone()), text.clone(), expires_at_ms).await?;
+            store.overwrite(Bytes::from(sha.clone()), text.clone(), /* expires_at_ms */ None).await?;
             scripts.cache.insert_stored(script);
             Ok(Reply::Text(sha))
         }

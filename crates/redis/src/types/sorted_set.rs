@@ -77,9 +77,8 @@ impl<'a> SortedSet<'a> {
             let members = self.slice(ranks.clone()).await?;
             self.trees.with_tree(BY_SCORE, |by_score| by_score.remove(ranks.clone())).await?;
             // `slice` has decoded each NaN as 0. The old entries are already removed, so there is no old score.
-            let old_score = None;
             for (member, score) in &members {
-                self.insert(member, old_score, *score).await?;
+                self.insert(member, /* old_score */ None, *score).await?;
             }
         }
         self.trees.set_metadata(Bytes::from_static(NO_NAN));

@@ -2,7 +2,7 @@
 
 use super::Coordinator;
 use super::get::read_quorum_size;
-use crate::peers::Peer;
+use crate::peers::{NO_PLACEMENT_EPOCH, Peer};
 use annulus_proto::v1::{OccupiedSlots, reply, request::Operation};
 use annulus_store::Consistency;
 use annulus_store::database::Database;
@@ -63,10 +63,9 @@ impl Coordinator {
     async fn request_occupied_slots(&self, peer: &Arc<Peer>, database: Option<Database>) -> Option<(Uuid, Bytes)> {
         // The request is not about any one key or partition.
         let no_key = Bytes::new();
-        let no_placement_epoch = 0;
         let database = database.map(|database| database.number().into());
         let request =
-            peer.request(no_key, no_placement_epoch, Operation::OccupiedSlots(OccupiedSlots { database }));
+            peer.request(no_key, NO_PLACEMENT_EPOCH, Operation::OccupiedSlots(OccupiedSlots { database }));
         match tokio::time::timeout(self.quorum.limits.replica_timeout, request).await {
             Ok(Ok(reply::Result::OccupiedSlots(bits))) => Some((peer.incarnation(), bits)),
             _ => None,

@@ -311,9 +311,8 @@ impl<'a> WriteAttempt<'a> {
         let guard = coordinator.quorum.replica.grace_period_guard();
         let CoordinatedWrite { encoded, written, .. } =
             coordinator.quorum.replica.data.coordinate_blind(key, write, timestamp_mode)?;
-        let no_local_copy = None;
         let timestamped_at = Instant::now();
-        let replication = self.replication(encoded, no_local_copy, guard);
+        let replication = self.replication(encoded, /* no_local_copy */ None, guard);
         replication.start();
         replication.wait_for_quorum().await?;
         if replication.is_claimed() {

@@ -48,10 +48,11 @@ impl Coordinator {
         for part in parts.iter().rev() {
             let installed = quorum.installed()?;
             let guard = replica.grace_period_guard();
-            let no_local_copy = None;
             let target = (installed.view.token(key), key.clone());
             let object = part.encode();
-            let replication = Replication::new(quorum, &installed, target, object, options, no_local_copy, guard);
+            let replication = Replication::new(
+                quorum, &installed, target, object, options, /* no_local_copy */ None, guard,
+            );
             replication.start();
             replication.wait_for_quorum().await?;
         }

@@ -30,6 +30,8 @@ use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 use uuid::Uuid;
 
+/// The placement epoch of a request whose receiver does not check it.
+pub const NO_PLACEMENT_EPOCH: u64 = 0;
 /// How long a peer may take to send its handshake after accepting a connection. The peer may be busy opening many connections.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for opening the gRPC connection for bulk transfers.
@@ -227,15 +229,13 @@ impl Peer {
     pub(super) async fn ping(self: &Arc<Self>) -> PeerResult {
         // A read of no keys.
         let no_key = Bytes::new();
-        let no_placement_epoch = 0;
-        self.request(no_key, no_placement_epoch, Operation::Read(Read::default())).await
+        self.request(no_key, NO_PLACEMENT_EPOCH, Operation::Read(Read::default())).await
     }
 
     /// Sends a no-op request without waiting, so that the peer either reports its delay, or is soon found to be down.
     pub(super) fn send_ping(self: &Arc<Self>) {
         let no_key = Bytes::new();
-        let no_placement_epoch = 0;
-        let _ = self.send(no_key, no_placement_epoch, Operation::Read(Read::default()), drop);
+        let _ = self.send(no_key, NO_PLACEMENT_EPOCH, Operation::Read(Read::default()), drop);
     }
 
     /// Whether there is no stream to the peer, but one is expected shortly. Requests then wait for it.
@@ -278,10 +278,9 @@ impl Peer {
     /// Fails as [`request`](Self::request) does.
     pub(crate) async fn request_until_suspected(self: &Arc<Self>, operation: Operation) -> PeerResult {
         let no_key = Bytes::new();
-        let no_placement_epoch = 0;
         tokio::select! {
             biased;
-            response = self.request(no_key, no_placement_epoch, operation) => response,
+            response = self.request(no_key, NO_PLACEMENT_EPOCH, operation) => response,
             () = self.health.wait_until_suspected() => Err(PeerError::Lost),
         }
     }

@@ -1,6 +1,7 @@
 //! Reads the system clocks of the peers, to [vote](dynamo::clock_vote) on this node's time, and to decide by majority whether a key
 //! has expired.
 
+use super::NO_PLACEMENT_EPOCH;
 use super::{Peer, PeerError, Peers, failure_reply};
 use crate::clock::differ;
 use crate::timing::STEP_WAIT_MAX;
@@ -214,8 +215,7 @@ impl Peers {
 }
 
 async fn read_clock(peer: &Arc<Peer>, request: ReadClock, time_limit: Duration) -> Option<reply::Result> {
-    let no_placement_epoch = 0;
-    let send = || peer.request(Bytes::new(), no_placement_epoch, Operation::ReadClock(request));
+    let send = || peer.request(Bytes::new(), NO_PLACEMENT_EPOCH, Operation::ReadClock(request));
     let reply = async {
         match send().await {
             // If this node was suspended, its peers have closed their streams.

@@ -27,7 +27,7 @@ mod symptoms;
 mod write_budget;
 
 pub use caller::{Caller, Clock};
-pub use client::{Peer, PeerError};
+pub use client::{NO_PLACEMENT_EPOCH, Peer, PeerError};
 pub use clocks::{ClockReading, ClockStatus};
 pub use exchange::{Handled, PeerService, RequestHandler};
 pub use frames::{FRAME_BYTES_MAX, MESSAGE_BYTES_MAX};
@@ -341,12 +341,11 @@ impl Peers {
     pub async fn broadcast_without_delay(&self, operation: &Operation) -> Vec<reply::Result> {
         let requests = self.all().into_iter().filter(|peer| peer.is_connected()).map(|peer| async move {
             let no_key = Bytes::new();
-            let no_placement_epoch = 0;
             if !peer.is_awaited() {
-                let _ = peer.send(no_key, no_placement_epoch, operation.clone(), drop);
+                let _ = peer.send(no_key, NO_PLACEMENT_EPOCH, operation.clone(), drop);
                 return None;
             }
-            let request = peer.request(no_key, no_placement_epoch, operation.clone());
+            let request = peer.request(no_key, NO_PLACEMENT_EPOCH, operation.clone());
             tokio::time::timeout(self.limits.replica_timeout, request).await.ok()?.ok()
         });
         join_all(requests).await.into_iter().flatten().collect()
@@ -361,8 +360,7 @@ impl Peers {
         let peers = self.all();
         let requests = peers.iter().filter(|peer| peer.is_up() && is_recipient(peer)).map(|peer| {
             let no_key = Bytes::new();
-            let no_placement_epoch = 0;
-            let request = peer.request(no_key, no_placement_epoch, operation.clone());
+            let request = peer.request(no_key, NO_PLACEMENT_EPOCH, operation.clone());
             async { tokio::time::timeout(self.limits.replica_timeout, request).await.ok()?.ok() }
         });
         join_all(requests).await.into_iter().flatten().collect()

@@ -7,7 +7,7 @@
 //! A *failed commit* is a local disk write that failed. It rolls back data, and so invalidates earlier comparisons.
 
 use super::QuorumClient;
-use crate::peers::Peer;
+use crate::peers::{NO_PLACEMENT_EPOCH, Peer};
 use crate::replica::{HolderState, LeaseStatus, NodeId};
 use crate::ring_state::InstalledRing;
 use annulus_proto::v1::{GrantLease, ReadLease, reply, request::Operation};
@@ -184,8 +184,7 @@ impl QuorumClient {
         if coordinator_awaits_holders || lease_holders.is_empty() {
             return lease_holders;
         }
-        let exempt_holder = None;
-        Box::pin(self.revoke_leases(slot, exempt_holder)).await;
+        Box::pin(self.revoke_leases(slot, /* exempt_holder */ None)).await;
         Vec::new()
     }
 
@@ -207,8 +206,7 @@ impl QuorumClient {
         let request = async {
             let peer = self.peers.by_node_id(holder)?;
             let no_key = Bytes::new();
-            let unused_epoch = 0;
-            peer.request(no_key, unused_epoch, Operation::DropLease(slot.into())).await.ok()
+            peer.request(no_key, NO_PLACEMENT_EPOCH, Operation::DropLease(slot.into())).await.ok()
         };
         match timeout_at(expires_at, request).await {
             // The holder replies `Stored` once it has dropped the slot from its lease.

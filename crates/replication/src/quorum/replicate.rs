@@ -100,9 +100,15 @@ impl Replication {
         let consistency =
             Consistency { write: u8::try_from(replicas / 2 + 1).ok(), strict: true, ..Consistency::default() };
         let operation = quorum.replica.grace_period_guard();
-        let local_commit = None;
-        let replication =
-            Self::new(quorum, installed, (token, key.clone()), object, consistency, local_commit, operation);
+        let replication = Self::new(
+            quorum,
+            installed,
+            (token, key.clone()),
+            object,
+            consistency,
+            /* local_commit */ None,
+            operation,
+        );
         replication.start();
         replication
     }

@@ -98,8 +98,7 @@ impl<'a> Leader<'a> {
         let (mut leader, in_doubt) = Self::take_over(transactions, placement, leadership, Some(fence)).await?;
         if in_doubt.is_some() {
             // Propose the intent again without resolving it. That fences the earlier ballots.
-            let unknown_outcome = None;
-            leader.proposer.resolve(unknown_outcome);
+            leader.proposer.resolve(/* unknown_outcome */ None);
             let Step::Prepared(_) = leader.run_proposer().await? else { return Err(unexpected_step()) };
         }
         let (_, object) = leader.read(BTreeSet::from([key])).await?.pop().ok_or_else(unexpected_step)?;

@@ -365,9 +365,8 @@ impl HeldSlot<'_> {
         let leadership = &mut *self.guard.leadership;
         keys.iter().try_for_each(|key| transactions.quorum.limits.check_key(key))?;
         transactions.quorum.replica.data.prefetch(&keys).await;
-        let ballot_to_fence = None;
         let mut leader = match std::mem::replace(&mut self.has_ballot, true) {
-            false => Leader::begin(transactions, placement, leadership, ballot_to_fence).await?,
+            false => Leader::begin(transactions, placement, leadership, /* ballot_to_fence */ None).await?,
             true => Leader::resume(transactions, placement, leadership)?,
         };
         // The home node needs the actor to compute this slot's writes.

@@ -133,8 +133,7 @@ impl Run {
         let key = commit_record(self.copies.home);
         let before = self.copies.get(&key).ok_or_else(|| unavailable("the commit record was not read"))?;
         // A wall time of 0 keeps the clock stopped.
-        let wall_ms = 0;
-        let timestamp = self.clock.next_after(wall_ms, before.max_timestamp().unwrap_or_default());
+        let timestamp = self.clock.next_after(/* wall_ms */ 0, before.max_timestamp().unwrap_or_default());
         let value =
             Value { timestamp, expires_at_ms: None, payload: Payload::Bytes(Bytes::new()), is_overwrite: false };
         let record = before.overwrite(ballot.actor, value);

@@ -77,8 +77,7 @@ impl Service<http::Request<Body>> for MemoryLimited {
             let is_write =
                 request.uri().path().rsplit('/').next().is_some_and(|method| WRITE_METHODS.contains(&method));
             let reservation = if is_write {
-                let reply_bytes = 0;
-                Some(MemoryReservation::new(&account, reply_bytes))
+                Some(MemoryReservation::new(&account, /* reply_bytes */ 0))
             } else {
                 reserve_for_read(&account, wait_timeout).await
             };
@@ -172,9 +171,8 @@ impl HttpBody for ReplyBody {
             let reservation = MemoryReservation::new(account, data.len());
             self.reservation.clear();
             // The count of unread bytes is used to choose which connections to close when memory runs out.
-            let unread_before = 0;
             let unread_after = data.len();
-            account.change_unread(unread_before, unread_after);
+            account.change_unread(/* unread_before */ 0, unread_after);
             Bytes::from_owner(UnreadFrame { data, reservation })
         };
         Poll::Ready(frame.map(|frame| frame.map(|frame| frame.map_data(charge))))
@@ -198,8 +196,7 @@ struct UnreadFrame {
 impl Drop for UnreadFrame {
     fn drop(&mut self) {
         let unread_before = self.data.len();
-        let unread_after = 0;
-        self.reservation.account().change_unread(unread_before, unread_after);
+        self.reservation.account().change_unread(unread_before, /* unread_after */ 0);
     }
 }
 

@@ -154,8 +154,7 @@ impl Service {
         caller.authorize(&[DEL, request.key.clone()])?;
         self.check_writable()?;
         let options = consistency(request.quorum)?;
-        let value_bytes = 0;
-        let written = self.write(&request.key, delete_write(&request)?, options, value_bytes).await?;
+        let written = self.write(&request.key, delete_write(&request)?, options, /* value_bytes */ 0).await?;
         Ok(DeleteResponse { existed: written.existed })
     }
 

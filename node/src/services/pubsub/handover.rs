@@ -3,7 +3,7 @@
 use super::PubSub;
 use annulus_proto::uuid_bytes;
 use annulus_proto::v1::{Run, Stored, failure, reply, request::Operation};
-use annulus_replication::peers::{Peer, failure_reply};
+use annulus_replication::peers::{NO_PLACEMENT_EPOCH, Peer, failure_reply};
 use bytes::Bytes;
 use futures::future::try_join_all;
 use std::sync::Arc;
@@ -56,8 +56,7 @@ impl PubSub {
     async fn prepare_peer(&self, peer: &Arc<Peer>, run: u64, deadline: Instant) -> Result<(), Obstacle> {
         if peer.hello().supports_debts {
             let no_key = Bytes::new();
-            let no_placement_epoch = 0;
-            let request = peer.request(no_key, no_placement_epoch, Operation::PrepareHandover(self.own_run(run)));
+            let request = peer.request(no_key, NO_PLACEMENT_EPOCH, Operation::PrepareHandover(self.own_run(run)));
             if let Ok(Ok(reply::Result::Stored(_))) = timeout_at(deadline, request).await {
                 return Ok(());
             }

@@ -8,7 +8,7 @@ use super::debts::Debts;
 use super::{OUTAGE_MAX, legacy};
 use annulus_proto::v1::messages::{Entry, entry::Kind};
 use annulus_proto::v1::{Messages, Publish, Statement, reply, request::Operation};
-use annulus_replication::peers::{Peer, PeerError, Peers};
+use annulus_replication::peers::{NO_PLACEMENT_EPOCH, Peer, PeerError, Peers};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::HashSet;
@@ -174,8 +174,7 @@ impl Sender {
 
 async fn request(peer: &Arc<Peer>, messages: Messages) -> Result<Vec<u64>, PeerError> {
     let no_key = Bytes::new();
-    let no_placement_epoch = 0;
-    match timeout(OUTAGE_MAX, peer.request(no_key, no_placement_epoch, Operation::Messages(messages))).await {
+    match timeout(OUTAGE_MAX, peer.request(no_key, NO_PLACEMENT_EPOCH, Operation::Messages(messages))).await {
         Ok(Ok(reply::Result::Deliveries(deliveries))) => Ok(deliveries.counts),
         Ok(Err(error)) => Err(error),
         Ok(Ok(_)) | Err(_) => Err(PeerError::Protocol),

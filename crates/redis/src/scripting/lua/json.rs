@@ -19,8 +19,7 @@ pub(super) fn library(lua: &Lua, settings: &SharedSettings) -> mlua::Result<Tabl
     let shared = settings.clone();
     let encode = move |lua: &Lua, value: Value| {
         let mut writer = Writer { settings: shared.get(), text: Vec::new() };
-        let depth = 0;
-        writer.value(&value, depth)?;
+        writer.value(&value, /* depth */ 0)?;
         lua.create_string(writer.text)
     };
     library.set("encode", super::function(lua, encode)?)?;
@@ -49,8 +48,7 @@ struct Reader<'a> {
 
 impl Reader<'_> {
     fn read(mut self) -> mlua::Result<Value> {
-        let depth = 0;
-        let value = self.value(depth)?;
+        let value = self.value(/* depth */ 0)?;
         match self.peek() {
             None => Ok(value),
             Some(_) => Err(self.expected("the end")),

@@ -22,8 +22,7 @@ pub(super) fn library(lua: &Lua) -> mlua::Result<Table> {
     library.set("pack", super::function(lua, pack)?)?;
     let unpack = |lua: &Lua, text: LuaString| {
         let count = usize::MAX;
-        let from = 0;
-        let (_, values) = unpack_values(lua, &text.as_bytes(), count, from)?;
+        let (_, values) = unpack_values(lua, &text.as_bytes(), count, /* from */ 0)?;
         Ok(values)
     };
     library.set("unpack", super::function(lua, unpack)?)?;

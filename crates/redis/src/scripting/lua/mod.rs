@@ -199,10 +199,9 @@ pub(crate) fn discover_functions(code: &Bytes) -> Result<Reply, CommandError> {
     let arguments = std::slice::from_ref(code);
     // With an empty SHA-1, error messages name no script and no line.
     let sha = "";
-    let last_line = 0;
     let keys = &[];
     let (outcome, _) = with_interpreter(|interpreter| {
-        interpreter.call(state, interpreter.discovery_script.clone(), (sha, last_line), keys, arguments)
+        interpreter.call(state, interpreter.discovery_script.clone(), (sha, /* last_line */ 0), keys, arguments)
     });
     match outcome {
         Err(CommandError::Fixed(INTERRUPTED)) => Err(CommandError::Fixed(TIME_LIMIT_ERROR)),
@@ -211,8 +210,7 @@ pub(crate) fn discover_functions(code: &Bytes) -> Result<Reply, CommandError> {
 }
 
 fn empty_snapshot() -> SnapshotStore {
-    let now_ms = 0;
-    SnapshotStore::from_objects(HashMap::new(), now_ms)
+    SnapshotStore::from_objects(HashMap::new(), /* now_ms */ 0)
 }
 
 /// Builds the script that calls a function of a function library. `code` is the library without its shebang line. The script's last

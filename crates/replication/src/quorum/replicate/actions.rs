@@ -1,7 +1,7 @@
 //! Performs the actions of a [`WriteMachine`], and turns their results into its events.
 
 use super::Replication;
-use crate::peers::{PeerError, PeerResult};
+use crate::peers::{NO_PLACEMENT_EPOCH, PeerError, PeerResult};
 use crate::replica::{ReplicaError, durable};
 use crate::storage::{CommitListener, StorageError};
 use annulus_proto::uuid_bytes;
@@ -144,9 +144,11 @@ impl Replication {
                 }
                 LeaseDelay::Blocking => {
                     let Some(peer) = self.quorum.peers.by_index(grantor) else { break };
-                    let ignored_epoch = 0;
-                    let request =
-                        peer.request(self.key.clone(), ignored_epoch, Operation::RevokeLeases(RevokeLeases {}));
+                    let request = peer.request(
+                        self.key.clone(),
+                        NO_PLACEMENT_EPOCH,
+                        Operation::RevokeLeases(RevokeLeases {}),
+                    );
                     if matches!(request.await, Ok(reply::Result::Stored(_))) {
                         return Event::LeasesRevoked(grantor);
                     }

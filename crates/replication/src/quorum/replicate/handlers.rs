@@ -30,9 +30,8 @@ impl QuorumClient {
     ) -> BoxFuture<'static, Handled> {
         Box::pin(async move {
             self.replica.data.prefetch(items.iter().map(|item| &item.key)).await;
-            let supports_lease_holders = true;
             let mut results = join_mostly_ready(
-                items.into_iter().map(|item| self.store(&installed, item, supports_lease_holders)),
+                items.into_iter().map(|item| self.store(&installed, item, /* supports_lease_holders */ true)),
             )
             .await;
             let have_one_reply = results.windows(2).all(|pair| match pair {

@@ -106,8 +106,8 @@ impl Acceptor {
                     }
                     Err(promised) => Ok((Items::new(), Answer::Refused(promised))),
                 };
-                let batch_bytes = 0;
-                self.update_record(slot, Some(placement_epoch), (Purpose::NewData, batch_bytes), promise).await
+                self.update_record(slot, Some(placement_epoch), (Purpose::NewData, /* batch_bytes */ 0), promise)
+                    .await
             }
             Message::Read { ballot, decided, keys } => {
                 // Wait for any `FLUSHDB` that is in progress on these keys.

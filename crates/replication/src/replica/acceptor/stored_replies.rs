@@ -23,9 +23,16 @@ impl Acceptor {
                 }
                 Ok((Items::new(), ()))
             };
-            let any_epoch = None;
-            let batch_bytes = 0;
-            if self.update_record(slot, any_epoch, (Purpose::NewData, batch_bytes), drop_replies).await.is_err() {
+            if self
+                .update_record(
+                    slot,
+                    /* any_epoch */ None,
+                    (Purpose::NewData, /* batch_bytes */ 0),
+                    drop_replies,
+                )
+                .await
+                .is_err()
+            {
                 large.lock().entry(slot).or_insert(changed);
             }
         }

@@ -93,10 +93,9 @@ impl ObjectStore {
         write: &Write,
         mode: TimestampMode,
     ) -> Result<CoordinatedWrite, ReplicaError> {
-        let token = None;
-        let stored = None;
-        let undecided_timestamp = None;
-        self.apply_write(token, key, stored, undecided_timestamp, write, mode)
+        self.apply_write(
+            /* token */ None, key, /* stored */ None, /* undecided_timestamp */ None, write, mode,
+        )
     }
 
     /// Returns a new actor for the transactions of one Paxos ballot. Plain writes never use that actor.

@@ -65,8 +65,7 @@ fn count_range(
             // Large collections are stored as several objects, called pages. A page does not show whether its collection has been
             // deleted, so let garbage collection check the slot.
             if is_page(key) {
-                let immediately_ms = 0;
-                counters.schedule_scan(token.slot().into(), immediately_ms);
+                counters.schedule_scan(token.slot().into(), /* immediately_ms */ 0);
             }
         }
         ControlFlow::Continue(())

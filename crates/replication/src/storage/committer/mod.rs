@@ -129,8 +129,7 @@ impl Committer {
         let work = move || {
             // Enter the runtime, because a `CommitListener`, which is called on this thread, may spawn tasks.
             let _context = runtime.as_ref().map(Handle::enter);
-            let simulated_commit_time = None;
-            futures::executor::block_on(worker.run(simulated_commit_time));
+            futures::executor::block_on(worker.run(/* simulated_commit_time */ None));
         };
         let thread = std::thread::Builder::new().name("committer".to_owned()).spawn(work)?;
         Ok(Self(Arc::new(StopOnDrop { shared, engine, thread: Mutex::new(Some(thread)) })))
