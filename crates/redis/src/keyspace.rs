@@ -49,7 +49,7 @@ pub(crate) struct Scope {
     pub(crate) database: Database,
     /// Set by `HELLO`.
     pub(crate) protocol: Protocol,
-    /// The client's address, if known.
+    /// The address by which a cluster client is recognized. It is `None` behind a sidecar.
     pub(crate) client: Option<IpAddr>,
     /// Who receives the replies.
     pub(crate) recipient: Recipient,

@@ -80,6 +80,8 @@ fn connections_share_one_link_to_each_node_and_are_not_treated_as_cluster_client
     for connection in &mut connections {
         until_routed(&sidecar, "reads", || Ok((0..KEYS).try_for_each(|key| connection.get(key))?))?;
     }
+    // Someone in the same pod looks at the topology, as `redis-cli` does.
+    redis::cmd("CLUSTER").arg("NODES").exec(&mut connections[1])?;
     // A cluster client would get the connections of only one node. One more connection has fetched the slot map.
     let clients: String = redis::cmd("CLIENT").arg("LIST").query(&mut connections[0])?;
     ensure!((CONNECTIONS..=CONNECTIONS + 3 + 1).contains(&clients.lines().count()), "{clients}");

@@ -225,7 +225,11 @@ impl<IO: ClientIo> Connection<'_, IO> {
                 let _ = self.replies.poll_write(self.io, cx)?;
             }
             let bytes = read?;
-            self.client.sidecar.store(self.io.sidecar_version() > 0, Relaxed);
+            // The TLS handshake, which identifies a sidecar, is part of the first read.
+            if self.io.sidecar_version() > 0 && !self.client.sidecar.load(Relaxed) {
+                self.client.sidecar.store(true, Relaxed);
+                self.session.update_address(self.client);
+            }
             if bytes == 0 {
                 self.client.mark_read_closed();
                 self.input.state = InputState::Ended;

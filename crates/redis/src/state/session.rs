@@ -40,7 +40,7 @@ pub(crate) struct Session {
     pub(crate) is_pinned: bool,
     /// The number of the first command that has changed the subscriptions, or that has followed their move to this node.
     pub(crate) subscriber_from: Option<u64>,
-    /// The client's IP address, if known.
+    /// The IP address by which a cluster client is recognized: see [`Self::update_address`].
     address: Option<IpAddr>,
     /// The authenticated user, or `None` until the client has logged in.
     pub(crate) user: Option<Arc<User>>,
@@ -119,10 +119,17 @@ impl Session {
 
     /// Sets the connection's user and address. If `login` is `None`, the connection becomes unauthenticated.
     pub(crate) fn log_in(&mut self, login: Option<Login>, client: &Client) {
-        self.address = client.endpoints.remote.map(|remote| remote.ip());
+        self.update_address(client);
         self.user = login.as_ref().map(|login| login.user.clone());
         self.user_commands = login.as_ref().map(|login| login.commands.clone()).unwrap_or_default();
         client.log_in(login);
+    }
+
+    /// Records the client's address, unless it is a sidecar. A connection through a sidecar never belongs to a cluster client, even if
+    /// another process at that address has requested the topology.
+    pub(crate) fn update_address(&mut self, client: &Client) {
+        let remote = client.endpoints.remote.filter(|_| !client.sidecar.load(Relaxed));
+        self.address = remote.map(|remote| remote.ip());
     }
 
     pub(crate) fn select(&mut self, database: Database) {
