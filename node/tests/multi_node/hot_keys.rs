@@ -33,7 +33,8 @@ fn keys_of(list: &Value) -> Vec<String> {
 
 #[tokio::test(start_paused = true)]
 async fn a_key_with_a_twentieth_of_the_requests_is_listed_first_within_ten_seconds() {
-    const RATE: u64 = 3000;
+    // The hot key gets about 170 samples, so the tolerance below is over six standard deviations.
+    const RATE: u64 = 12_000;
     let mut ring = VirtualRing::with_size(4, 64);
     ring.start().await;
     let mut clients = [ring.client(0).await, ring.client(1).await, ring.client(2).await];
