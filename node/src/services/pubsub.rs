@@ -74,7 +74,13 @@ impl PubSub {
     }
 
     /// Delivers a message on all nodes, and returns the number of deliveries. A node that is slow or down is not counted.
+    ///
+    /// # Errors
+    /// Fails without a ring, because the message would reach no other node.
     pub(crate) async fn publish_to_cluster(&self, message: Message) -> Result<u64, RequestError> {
+        if self.ring.epoch() == 0 {
+            return Err(RequestError::NoRing);
+        }
         let leaving_runs = self.leaving_runs();
         let for_peers = Publish { leaving_runs: leaving_runs.clone(), ..to_peer(&message) };
         let deliver_locally = |serial| {

@@ -106,6 +106,19 @@ async fn crash_loop_of_a_node_that_reaches_no_peer_disconnects_no_subscriber() {
     }
 }
 
+/// Other nodes ignore the runs of a node that had no ring, so these must acknowledge nothing.
+#[tokio::test(start_paused = true)]
+async fn node_without_a_ring_refuses_to_publish() {
+    let mut ring = VirtualRing::new();
+    ring.start_node_with(0, None);
+    sleep(SECOND).await;
+    let mut client = ring.client(0).await;
+    for line in ["PUBLISH news 1", "SPUBLISH news 1"] {
+        let error = command(line).exec_async(&mut client).await.unwrap_err();
+        assert_eq!(error.code(), Some("LOADING"), "{line}");
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn unseen_run_that_has_published_disconnects_the_subscribers() {
     for down_seconds in [0, 20] {

@@ -214,6 +214,11 @@ impl VirtualRing {
     }
 
     pub fn start_node(&mut self, node: usize) {
+        self.start_node_with(node, Some(SignedRing::unsigned(to_json(self.view.ring()))));
+    }
+
+    /// Starts a node, which has no ring unless it is given one here or has stored one.
+    pub fn start_node_with(&mut self, node: usize, initial_ring: Option<SignedRing>) {
         let (ring, limits) = (self.view.ring(), self.limits.clone());
         let identity =
             Identity { cluster: ring.cluster, incarnation: incarnation(node), name: format!("node-{node}") };
@@ -225,8 +230,8 @@ impl VirtualRing {
         };
         let (connector, resources) =
             (self.connector(node), self.resources(node, self.engines[node].clone(), &limits));
-        let (ring, stop) = (Some(SignedRing::unsigned(to_json(ring))), CancellationToken::new());
-        let run = node::run(identity, limits, listeners, connector, resources, ring, stop.clone());
+        let stop = CancellationToken::new();
+        let run = node::run(identity, limits, listeners, connector, resources, initial_ring, stop.clone());
         self.running.insert(node, (stop, JoinSet::from_iter([async move { run.await.unwrap() }])));
     }
 
