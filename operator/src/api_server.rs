@@ -146,7 +146,8 @@ pub fn describe_error(error: &kube::Error) -> String {
     let mut cause = error.to_string();
     let mut source = error.source();
     while let Some(next) = source {
-        (cause, source) = (next.to_string(), next.source());
+        cause = next.to_string();
+        source = next.source();
     }
     cause
 }

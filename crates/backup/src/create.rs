@@ -448,7 +448,8 @@ impl Writer {
     fn report_progress(&self, progress: &Progress) {
         let (keys, bytes) = self.open.as_ref().map_or((0, 0), |open| (open.keys(), open.bytes()));
         progress.update(|report| {
-            (report.keys, report.bytes) = (self.manifest.keys + keys, self.manifest.bytes + bytes);
+            report.keys = self.manifest.keys + keys;
+            report.bytes = self.manifest.bytes + bytes;
             report.message.clear();
         });
     }

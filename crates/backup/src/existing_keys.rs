@@ -127,7 +127,8 @@ impl ExistingKeys {
                         self.keys.entry(key.slot()).or_default().insert(key, hash);
                     }
                     self.libraries.extend(libraries);
-                    (self.next_slot, retries) = (self.next_slot.saturating_add(self.span_length).min(SLOTS), 0);
+                    self.next_slot = self.next_slot.saturating_add(self.span_length).min(SLOTS);
+                    retries = 0;
                 }
                 Err(error) if error.is_permanent() || retries == RETRIES_MAX => return Err(error),
                 Err(error) => {

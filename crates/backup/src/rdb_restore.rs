@@ -189,7 +189,9 @@ fn report_start(source: &RdbFiles, marker: &RestoreMarker, is_full: bool, progre
     progress.update(|report| {
         report.phase = Phase::Running;
         report.message.clear();
-        (report.keys, report.bytes, report.skipped) = (0, 0, Skipped::default());
+        report.keys = 0;
+        report.bytes = 0;
+        report.skipped = Skipped::default();
         if let RdbFiles::Backup(_, manifest) = source {
             report.name.clone_from(&manifest.name);
             report.keys_total = is_full.then_some(manifest.keys);
@@ -280,7 +282,8 @@ async fn synchronize(
         written?;
     }
     loader.finish_sync(sync).await?;
-    (marker.files, marker.is_synchronizing) = (manifest.files.len(), false);
+    marker.files = manifest.files.len();
+    marker.is_synchronizing = false;
     Ok(())
 }
 

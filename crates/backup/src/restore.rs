@@ -215,7 +215,8 @@ impl Restore<'_> {
         {
             let session = self.session(marker.clone());
             obstacle = session.resume().await?;
-            (*marker, is_following) = (session.marker(), obstacle.is_none());
+            *marker = session.marker();
+            is_following = obstacle.is_none();
             if marker.standby.is_none() || options.until_ms.is_some() {
                 let reached = Reached { marker: session.marker(), is_following };
                 return obstacle.map_or(Ok(Some(reached)), |obstacle| Err(Error::Invalid(obstacle)));
@@ -252,7 +253,9 @@ impl Restore<'_> {
         }
         let why = format!("already restored at {}; nothing was written", done.started_at);
         self.progress.update(|report| {
-            (report.name, report.message, report.skipped) = (done.name.clone(), why, done.skipped.clone());
+            report.name = done.name.clone();
+            report.message = why;
+            report.skipped = done.skipped.clone();
         });
         Ok(true)
     }

@@ -184,7 +184,8 @@ impl Cursor {
         let mut block = Vec::new();
         let opened = self.run.key.open_in_place(nonce(self.offset), Aad::empty(), &mut sealed);
         GzDecoder::new(&*opened.map_err(cipher_error)?).read_to_end(&mut block)?;
-        (self.offset, self.block) = (end, block.into());
+        self.offset = end;
+        self.block = block.into();
         Ok(())
     }
 }

@@ -57,7 +57,8 @@ impl Libraries {
         }
         replace_and_log(&mut self.unreadable, unreadable);
         if self.read.as_ref().map_or(!codes.is_empty(), |read| *read != codes) {
-            (self.read, self.is_write_pending) = (Some(codes), true);
+            self.read = Some(codes);
+            self.is_write_pending = true;
         }
         Ok(self.write(store).await)
     }
@@ -69,7 +70,8 @@ impl Libraries {
             let rejected = dataset::put_libraries(store, &codes, IfExists::Replace).await;
             replace_and_log(&mut self.rejected, rejected.map_err(|error| error.to_string())?);
         }
-        (self.is_write_pending, self.synchronized_at) = (false, Some(Instant::now()));
+        self.is_write_pending = false;
+        self.synchronized_at = Some(Instant::now());
         Ok(())
     }
 }

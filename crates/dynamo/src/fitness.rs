@@ -145,7 +145,8 @@ impl Fitness {
         if is_slow && let Some(previous) = self.unfit {
             // Keep the cause while it still occurs, so that the node's status does not alternate between two.
             let persists = self.samples.iter().any(|sample| sample.cause == previous && sample.time >= time);
-            (self.unfit, self.last_slow) = (Some(if persists { previous } else { cause }), Some(now));
+            self.unfit = Some(if persists { previous } else { cause });
+            self.last_slow = Some(now);
         } else if fast_for >= self.probation {
             self.unfit = None;
         }

@@ -89,7 +89,8 @@ impl<T: Ord + Clone> WaitQueue<T> {
             }
             items_left -= 1;
             if waiter.woken_ms.is_none() {
-                (waiter.woken_ms, waiter.woken_for_hash) = (Some(now_ms), Some(object_hash));
+                waiter.woken_ms = Some(now_ms);
+                waiter.woken_for_hash = Some(object_hash);
                 woken.push(position.1.clone());
             }
         }

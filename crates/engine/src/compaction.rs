@@ -151,7 +151,8 @@ impl Compactions {
         // A full compaction has priority, unless the leveled compaction is for a tree that has fallen behind its flushes.
         let is_leveled_behind = leveled.is_some_and(|(tree, _, _)| tree.is_behind());
         if let Some((tree, bytes)) = full.filter(|_| !is_leveled_behind) {
-            (state.proposed, state.is_full_running) = (None, true);
+            state.proposed = None;
+            state.is_full_running = true;
             state.reserve(tree, bytes);
             return Ok(Some(Job::Full(tree)));
         }
@@ -186,7 +187,8 @@ impl Compactions {
             (Instant::now() + POSTPONE_DELAY, Instant::now() + POSTPONE_DELAY)
         };
         let mut state = self.state.lock();
-        (state.is_full_running, state.not_before) = (false, Some(not_before));
+        state.is_full_running = false;
+        state.not_before = Some(not_before);
         Ok(())
     }
 }

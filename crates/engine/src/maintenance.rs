@@ -119,7 +119,8 @@ impl Maintenance {
     }
 
     fn release_obsolete(&mut self) -> Result<(), fjall::Error> {
-        (self.released_at, self.released_at_bytes) = (Instant::now(), self.store.committed_bytes.load(Relaxed));
+        self.released_at = Instant::now();
+        self.released_at_bytes = self.store.committed_bytes.load(Relaxed);
         self.store.release_obsolete().map(drop)
     }
 

@@ -204,7 +204,8 @@ pub(super) fn with_current_shares(mut wanted_ring: DesiredRing, ring: &Ring) -> 
         let Some(current) = ring.member_by_incarnation(wanted.incarnation).or_else(predecessor) else {
             return false;
         };
-        (wanted.zone, wanted.weight) = (current.zone.clone(), current.weight);
+        wanted.zone = current.zone.clone();
+        wanted.weight = current.weight;
         true
     });
     wanted_ring

@@ -23,7 +23,8 @@ pub fn matches(pattern: &[u8], text: &[u8]) -> bool {
         }
         let Some((after_star, star_end)) = star else { return false };
         star = Some((after_star, star_end + 1));
-        (pattern_index, text_index) = (after_star, star_end + 1);
+        pattern_index = after_star;
+        text_index = star_end + 1;
     }
     pattern[pattern_index..].iter().all(|&byte| byte == b'*')
 }

@@ -221,13 +221,13 @@ impl State {
         }
         let is_unsent = entry.validated_at.is_none() && self.unsent.contains(&script.key());
         if let Some(old) = self.remove(&script.key()) {
-            (script.loaded_ms, script.used_ms) =
-                (script.loaded_ms.max(old.loaded_ms), script.used_ms.max(old.used_ms));
+            script.loaded_ms = script.loaded_ms.max(old.loaded_ms);
+            script.used_ms = script.used_ms.max(old.used_ms);
         }
         while self.bytes > CACHE_BYTES_MAX && self.evict().is_some() {}
         // Slices would retain the whole read buffer of a connection.
-        (script.tenant, script.text) =
-            (Bytes::copy_from_slice(&script.tenant), Bytes::copy_from_slice(&script.text));
+        script.tenant = Bytes::copy_from_slice(&script.tenant);
+        script.text = Bytes::copy_from_slice(&script.text);
         let share = self.shares.entry(script.tenant.clone()).or_default();
         share.by_use.insert((script.used_ms, script.digest));
         share.bytes += script.bytes();

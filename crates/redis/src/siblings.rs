@@ -149,7 +149,8 @@ pub async fn write(
         // Other clients may have written since.
         let own = object.show(&Context::default(), store.now_ms(), |value| value.payload == payload);
         let timestamp = own.values.last().map(|value| value.timestamp).or(object.max_timestamp());
-        (written.timestamp, written.context) = (timestamp.unwrap_or_default(), own.context);
+        written.timestamp = timestamp.unwrap_or_default();
+        written.context = own.context;
     }
     Ok(written)
 }

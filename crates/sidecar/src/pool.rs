@@ -297,7 +297,8 @@ impl ConnectionPool {
             log_in(&mut node.stream, &settings.logins).await
         };
         if let Ok(Ok(login)) = tokio::time::timeout(CONNECT_TIMEOUT, reset).await {
-            (node.login, node.idle_since) = (login, Instant::now());
+            node.login = login;
+            node.idle_since = Instant::now();
             let mut idle = self.idle.lock();
             if idle.len() < IDLE_CONNECTIONS_MAX {
                 idle.push(node);

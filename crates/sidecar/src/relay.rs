@@ -50,7 +50,8 @@ pub async fn serve(mut application: TcpStream, pool: &ConnectionPool, router: &A
         let connected = tokio::time::timeout(timeout, connect(pool, &session, &mut setup_error)).await;
         drop(previous_node.take());
         let Ok(node) = connected else {
-            (all_served, timeout) = (false, REPEATED_NODE_TIMEOUT);
+            all_served = false;
+            timeout = REPEATED_NODE_TIMEOUT;
             let reason = setup_error.unwrap_or_else(|| pool.last_error());
             if !session.lock().is_subscribed() && reject_requests(&mut application, &session, &reason).await {
                 continue;

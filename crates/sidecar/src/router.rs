@@ -155,7 +155,8 @@ impl Router {
     fn refresh_if_due(self: &Arc<Self>, state: &mut State, commands: usize, now: Instant) {
         state.commands_since_refresh += commands;
         if state.commands_since_refresh >= REFRESH_COMMANDS_MIN && state.refresh_at <= now {
-            (state.commands_since_refresh, state.refresh_at) = (0, now + REFRESH_INTERVAL);
+            state.commands_since_refresh = 0;
+            state.refresh_at = now + REFRESH_INTERVAL;
             tokio::spawn(self.clone().refresh());
         }
     }

@@ -44,7 +44,8 @@ impl Cursor {
         let added_ms = replica.summary.index.take_earliest_added_ms(self.section, self.follower);
         let from_ms = self.next_from_ms.min(added_ms).max(earliest_ms);
         let until_ms = latest_ms.saturating_add(1);
-        (self.rest, self.next_from_ms) = (Some(self.section.range(from_ms, until_ms)), until_ms);
+        self.rest = Some(self.section.range(from_ms, until_ms));
+        self.next_from_ms = until_ms;
         true
     }
 

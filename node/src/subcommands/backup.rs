@@ -234,8 +234,11 @@ impl Backup {
                 options.lineage = lineage(&cluster).await;
                 let manifest = create(cluster, &location, &options, progress).await?;
                 progress.update(|report| {
-                    (report.name, report.keys, report.bytes) = (manifest.name, manifest.keys, manifest.bytes);
-                    (report.keys_total, report.after_loss) = (Some(manifest.keys), manifest.after_loss);
+                    report.name = manifest.name;
+                    report.keys = manifest.keys;
+                    report.bytes = manifest.bytes;
+                    report.keys_total = Some(manifest.keys);
+                    report.after_loss = manifest.after_loss;
                 });
                 Ok(())
             })

@@ -192,7 +192,8 @@ pub(super) fn mark_recent_publish_and_due_reapply(
         // Force a reapply if the template of the default user's Secret has changed. Other objects have a hash annotation that shows
         // when they are out of date, but this Secret has none.
         if cache.secret_template != template {
-            (cache.secret_template, cache.applied_at) = (template, None);
+            cache.secret_template = template;
+            cache.applied_at = None;
         }
         (cache.last_publish, cache.applied_at)
     });

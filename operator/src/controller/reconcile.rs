@@ -352,7 +352,8 @@ fn compare_objects(
         }
         if rejections.has_rejected_resize() {
             // Zero disables resizing.
-            (desired.volume_bytes, desired.volume_bytes_max) = (0, 0);
+            desired.volume_bytes = 0;
+            desired.volume_bytes_max = 0;
         }
     }
     snapshot.compare(desired_objects, &rejections);

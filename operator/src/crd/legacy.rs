@@ -12,7 +12,8 @@ impl KeyValueClusterStatus {
         let last = self.last_rebalance.as_mut().map(|last| (&mut last.target_epoch, &mut last.since));
         for (target_epoch, since) in running.into_iter().chain(last) {
             let epoch = (*target_epoch).max(*since);
-            (*target_epoch, *since) = (epoch, epoch);
+            *target_epoch = epoch;
+            *since = epoch;
         }
         self
     }

@@ -119,7 +119,9 @@ impl Archiver<'_> {
             match outcome {
                 Ok(segment) => {
                     self.check(&segment)?;
-                    (newest, backoff, committed_at) = (segment, BACKOFF_MIN, Instant::now());
+                    newest = segment;
+                    backoff = BACKOFF_MIN;
+                    committed_at = Instant::now();
                     self.start_base(&newest, &mut task);
                     self.report(&newest, task.as_ref(), self.slowness(started));
                     sleep_until(started + self.options.interval).await;
@@ -165,7 +167,8 @@ impl Archiver<'_> {
         self.progress.update(|report| {
             // The error of the previous round is the more likely cause.
             if report.message.is_empty() {
-                (report.phase, report.message) = (Phase::Waiting, self.slowness(started).unwrap_or_default());
+                report.phase = Phase::Waiting;
+                report.message = self.slowness(started).unwrap_or_default();
             }
         });
         std::future::pending().await

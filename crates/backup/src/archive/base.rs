@@ -139,7 +139,8 @@ impl<'a> Entries<'a> {
                 None if self.slots.is_empty() => return Ok(None),
                 None => {
                     let (exports, last) = self.reader.open(*self.slots.start(), *self.slots.end()).await?;
-                    (self.open, self.slots) = (Some(exports), last + 1..=*self.slots.end());
+                    self.open = Some(exports);
+                    self.slots = last + 1..=*self.slots.end();
                 }
             }
         }

@@ -195,7 +195,8 @@ impl<'a> InPlaceRestore<'a> {
             in_doubt += self.write_batch(&batch, &mut modes, &limiter).await?;
             done += batch.len() as u64;
         }
-        (self.checkpoint.is_done, self.checkpoint.run) = (true, self.options.run.clone());
+        self.checkpoint.is_done = true;
+        self.checkpoint.run = self.options.run.clone();
         (self.checkpoint.position, self.checkpoint.pending) = Default::default();
         self.save().await.map(|()| in_doubt)
     }
@@ -286,8 +287,8 @@ impl<'a> InPlaceRestore<'a> {
     }
 
     async fn save(&mut self) -> Result<(), Error> {
-        (self.checkpoint.skipped, self.checkpoint.saved_ms) =
-            (self.progress.report().skipped, self.store.now_ms());
+        self.checkpoint.skipped = self.progress.report().skipped;
+        self.checkpoint.saved_ms = self.store.now_ms();
         set_checkpoint(self.store, serde_json::to_vec(&self.checkpoint).map_err(cluster_error)?.into()).await
     }
 }

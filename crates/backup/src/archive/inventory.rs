@@ -240,7 +240,8 @@ impl Segment {
     pub(super) fn resumed(inventory: &Inventory) -> Self {
         let mut state = inventory.newest.clone().unwrap_or_default();
         if state.number < inventory.last_number {
-            (state.number, state.coverage) = (inventory.last_number, Coverage::default());
+            state.number = inventory.last_number;
+            state.coverage = Coverage::default();
             state.damaged_ms = inventory.damaged_ms;
         }
         state

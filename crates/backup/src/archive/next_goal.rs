@@ -145,7 +145,8 @@ impl Pace {
         let interval_ms = goal.time_ms.saturating_sub(position.time_ms) / (goal.number - position.number).max(1);
         let interval = Duration::from_millis(interval_ms).clamp(*INTERVALS.start(), *INTERVALS.end());
         self.interval = Some(self.interval.map_or(interval, |shortest| shortest.min(interval)));
-        (self.found_at, self.hits) = (Instant::now(), self.hits.saturating_add(1));
+        self.found_at = Instant::now();
+        self.hits = self.hits.saturating_add(1);
     }
 }
 

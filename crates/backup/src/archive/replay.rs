@@ -86,7 +86,9 @@ impl Replay {
     /// # Errors
     /// Fails with [`Error`]. The replay can be resumed from its last checkpoint.
     pub async fn advance(&self, state: &mut ReplayState, goal: &Segment) -> Result<(), Error> {
-        (state.goal, state.goal_ms, state.lacks_causality) = (goal.number, goal.time_ms, goal.lacks_causality());
+        state.goal = goal.number;
+        state.goal_ms = goal.time_ms;
+        state.lacks_causality = goal.lacks_causality();
         self.target.save(state).await?;
         if let Some(base) = goal.base.filter(|_| state.next_slot < SLOTS) {
             self.load_intact_base(base, state, goal).await?;
@@ -195,7 +197,8 @@ impl Replay {
                 }
                 if merged_bytes >= MERGED_BYTES_MAX {
                     self.write(std::mem::take(&mut merged), goal).await?;
-                    (state.applied, merged_bytes) = (segment.header.number - 1, 0);
+                    state.applied = segment.header.number - 1;
+                    merged_bytes = 0;
                     self.target.save(state).await?;
                 }
             }
@@ -228,7 +231,8 @@ impl Replay {
             + (100 - base_percent) * applied.saturating_sub(base.segment)
                 / goal.number.saturating_sub(base.segment).max(1);
         self.progress.update(|report| {
-            (report.percent, report.bytes) = (report.percent.max(Some(percent)), report.bytes + bytes)
+            report.percent = report.percent.max(Some(percent));
+            report.bytes += bytes;
         });
     }
 }

@@ -176,7 +176,8 @@ impl<'a> Session<'a> {
         }
         if let Some(standby) = &mut target.marker.lock().standby {
             standby.started_at.clone_from(&up_to);
-            (standby.keys, standby.is_counted) = (goal.keys.unwrap_or(0), goal.keys.is_some());
+            standby.keys = goal.keys.unwrap_or(0);
+            standby.is_counted = goal.keys.is_some();
         }
         self.replay.target.save(&ReplayState { goal_ms: goal.time_ms, ..state }).await?;
         target.progress.update(|report| (report.up_to, report.percent) = (Some(up_to), Some(100)));

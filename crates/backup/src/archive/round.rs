@@ -65,8 +65,12 @@ pub(super) async fn run(
             return Err(Error::Cluster(format!("{why}: {names}")));
         }
         Verdict::Gap => {
-            (segment.gap, segment.gap_ms, segment.cut_ms) = (number, time_ms, cluster.now_ms());
-            (segment.coverage, segment.keys, segment.is_causal) = (poll.after_gap(), None, false);
+            segment.gap = number;
+            segment.gap_ms = time_ms;
+            segment.cut_ms = cluster.now_ms();
+            segment.coverage = poll.after_gap();
+            segment.keys = None;
+            segment.is_causal = false;
             if poll.may_have_lost_keys() && segment.loss.is_none_or(|loss| !loss.is_reported) {
                 segment.loss = Some(Loss { at_ms: time_ms, is_reported: false });
             }

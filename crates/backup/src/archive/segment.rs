@@ -203,7 +203,9 @@ impl Segment {
         let continues_window = self.is_recovery_point() && self.time_ms <= self.previous_ms + POINT_AGE_MS_MAX;
         // A restore has only one private key.
         if self.gap == self.number || self.encrypted_for != options.encrypted_for() {
-            (self.base, self.next_base, self.encrypted_for) = (None, None, options.encrypted_for());
+            self.base = None;
+            self.next_base = None;
+            self.encrypted_for = options.encrypted_for();
         }
         if let Some(copied) = copied
             && self.next_base.take_if(|next| next.segment == copied.segment).is_some()

@@ -149,7 +149,8 @@ impl Wave<'_> {
             let mut fullest = 0;
             for &donor in serving.iter().filter(|member| !wanted.contains(member)) {
                 let bytes = remaining.entry(donor).or_insert_with(|| stored(donor));
-                (fullest, *bytes) = (fullest.max(*bytes), bytes.saturating_sub(self.sizes.0[partition]));
+                fullest = fullest.max(*bytes);
+                *bytes = bytes.saturating_sub(self.sizes.0[partition]);
             }
             let urgency = (self.has_lost_replica(partition), domains(wanted) > domains(serving), fullest);
             ranked.insert((Reverse(urgency), partition));

@@ -333,7 +333,8 @@ pub(crate) fn put_varint(bytes: &mut impl BufMut, mut number: u64) {
     let mut last = 0;
     while number >= 0x80 {
         encoded[last] = number as u8 | 0x80;
-        (number, last) = (number >> 7, last + 1);
+        number >>= 7;
+        last += 1;
     }
     encoded[last] = number as u8;
     bytes.put_slice(&encoded[..=last]);

@@ -202,7 +202,8 @@ impl Object {
     pub fn shrunk(mut self, at_ms: u64) -> Self {
         let values = self.entries.iter_mut().flat_map(|entry| &mut entry.values);
         for value in values.filter(|value| value.payload != Payload::Tombstone) {
-            (value.payload, value.expires_at_ms) = (Payload::Tombstone, Some(at_ms));
+            value.payload = Payload::Tombstone;
+            value.expires_at_ms = Some(at_ms);
         }
         self
     }

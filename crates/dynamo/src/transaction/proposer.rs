@@ -431,7 +431,8 @@ impl Proposer {
                         Ordering::Less => {}
                         Ordering::Equal => accepted_by.push(from),
                         Ordering::Greater => {
-                            (*found, *accepted_by) = (theirs.map(|theirs| *theirs), smallvec![from])
+                            *found = theirs.map(|theirs| *theirs);
+                            *accepted_by = smallvec![from];
                         }
                     }
                     quorum.add_response(from)

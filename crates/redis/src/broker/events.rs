@@ -361,7 +361,8 @@ impl EventRegistry {
     pub fn set_classes(&self, classes: EventClasses, set_at: u64) {
         let mut state = self.state.write();
         if set_at >= state.set_at {
-            (state.classes, state.set_at) = (classes, set_at);
+            state.classes = classes;
+            state.set_at = set_at;
         }
     }
 

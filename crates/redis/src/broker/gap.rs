@@ -67,7 +67,8 @@ impl Gap {
     /// Adds another gap, and returns whether this one has grown.
     pub fn add(&mut self, other: &Self) -> bool {
         let mut has_grown = other.events & !self.events != 0 || other.expiries & !self.expiries != 0;
-        (self.events, self.expiries) = (self.events | other.events, self.expiries | other.expiries);
+        self.events |= other.events;
+        self.expiries |= other.expiries;
         for tenant in &other.tenants {
             if !self.tenants.iter().any(|known| known.is_empty() || known == tenant) {
                 self.tenants.push(if self.tenants.len() < TENANTS_MAX { tenant.clone() } else { Bytes::new() });

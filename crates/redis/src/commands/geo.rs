@@ -180,7 +180,8 @@ impl<'a> Search<'a> {
                     options = rest;
                 }
                 (name @ (b"store" | b"storedist"), [key, rest @ ..]) if may_store => {
-                    (self.destination, self.stores_distances) = (Some(key), name == b"storedist");
+                    self.destination = Some(key);
+                    self.stores_distances = name == b"storedist";
                     options = rest;
                 }
                 (b"frommember", [member, rest @ ..])
@@ -195,11 +196,13 @@ impl<'a> Search<'a> {
                 }
                 (b"byradius", [radius, unit, rest @ ..]) if is_geosearch && !has_box => {
                     self.set_circle(radius, unit)?;
-                    (has_radius, options) = (true, rest);
+                    has_radius = true;
+                    options = rest;
                 }
                 (b"bybox", [width, height, unit, rest @ ..]) if is_geosearch && !has_radius => {
                     self.set_box(width, height, unit)?;
-                    (has_box, options) = (true, rest);
+                    has_box = true;
+                    options = rest;
                 }
                 _ => return Err(CommandError::Syntax),
             }

@@ -122,13 +122,15 @@ impl<'a> AddOptions<'a> {
             match (word.to_ascii_lowercase().as_slice(), tail) {
                 (b"nomkstream", _) => (options.only_existing, rest) = (true, tail),
                 (b"keepref" | b"delref" | b"acked", _) if options.policy.is_none() => {
-                    (options.policy, rest) = (DeletePolicy::parse(word), tail)
+                    options.policy = DeletePolicy::parse(word);
+                    rest = tail;
                 }
                 (b"idmp" | b"idmpauto", _) if options.producer.is_some() => {
                     return Err(syntax_error("IDMP/IDMPAUTO specified multiple times"));
                 }
                 (b"idmp", [producer, message, tail @ ..]) => {
-                    (options.producer, rest) = (Some((producer, Some(message))), tail)
+                    options.producer = Some((producer, Some(message)));
+                    rest = tail;
                 }
                 (b"idmpauto", [producer, tail @ ..]) => (options.producer, rest) = (Some((producer, None)), tail),
                 (b"maxlen" | b"minid", _) => {

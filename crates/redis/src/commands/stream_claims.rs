@@ -166,7 +166,8 @@ pub(crate) async fn xautoclaim(store: &Store<'_>, arguments: &[Bytes]) -> Result
         for (id, mut pending) in batch {
             let is_too_large = claimed_bytes >= STEP_BYTES || scanned_bytes >= STEP_BYTES * SCAN_FACTOR;
             if scan_budget == 0 || claimed.len() + deleted.len() >= count || is_too_large {
-                (cursor, from) = (Some(id), None);
+                cursor = Some(id);
+                from = None;
                 break;
             }
             scan_budget -= 1;
@@ -212,7 +213,8 @@ pub(crate) async fn xnack(store: &Store<'_>, arguments: &[Bytes]) -> Result<Repl
                 let count = u64::try_from(integer(count).ok_or(CommandError::NotInteger)?);
                 let count =
                     count.map_err(|_| CommandError::Fixed("ERR Invalid RETRYCOUNT value, must be >= 0"))?;
-                (delivery_count, options) = (Some(count), rest);
+                delivery_count = Some(count);
+                options = rest;
             }
             (b"ids", [count, rest @ ..]) => {
                 let count =

@@ -130,7 +130,8 @@ async fn redeliver_pending(
             replies.push(Reply::Array(vec![Reply::Text(id.to_string()), Reply::NullArray]));
             continue;
         };
-        (pending.delivered_ms, pending.delivery_count) = (now_ms, pending.delivery_count + 1);
+        pending.delivered_ms = now_ms;
+        pending.delivery_count += 1;
         stream.set_pending(group, id, Some(&pending)).await?;
         replies.push(entry.reply());
     }
@@ -236,7 +237,8 @@ pub(crate) async fn xgroup(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
         }
         (b"setid", [id, ..]) => {
             let group = &mut stream.head.groups[existing.ok_or_else(missing)?];
-            (group.last, group.read) = (parse_id(id)?, options.read.unwrap_or(READ_UNKNOWN));
+            group.last = parse_id(id)?;
+            group.read = options.read.unwrap_or(READ_UNKNOWN);
             store.notify(key, "xgroup-setid");
             Reply::OK
         }

@@ -189,7 +189,8 @@ impl KeyScheduler {
         self.request_bytes -= command.bytes;
         self.writes -= usize::from(writes_keys(command));
         self.scripts -= usize::from(matches!(command.footprint, KeyFootprint::Declared(_)));
-        (self.is_exclusive, self.is_blocking) = (false, false);
+        self.is_exclusive = false;
+        self.is_blocking = false;
         self.changes_session &= !command.changes_session();
         for hash in command.footprint.hashes() {
             let Some(lock) = self.keys.get_mut(hash) else { continue };

@@ -270,7 +270,8 @@ impl<IO: ClientIo> Connection<'_, IO> {
             command.scope = self.session.scope();
             command.user = self.user_if_needed(command.spec);
         }
-        (self.session.database, self.session.consistency) = (database, consistency);
+        self.session.database = database;
+        self.session.consistency = consistency;
         Ok(transaction)
     }
 

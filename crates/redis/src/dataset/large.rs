@@ -321,7 +321,8 @@ fn split_parts<T>(elements: &[T], bytes: impl Fn(&T) -> usize) -> (&[T], Vec<&[T
         let element_bytes = bytes(element);
         if index > start && (size + element_bytes > PART_BYTES_MAX || index - start == PART_ELEMENTS_MAX) {
             parts.push(&elements[start..index]);
-            (start, size) = (index, 0);
+            start = index;
+            size = 0;
         }
         size += element_bytes;
     }

@@ -37,7 +37,8 @@ pub(super) fn track(
             check_prefixes(&options.prefixes)?;
             // Update `session.tracking` instead of replacing it, because keys that the client read earlier must still be invalidated.
             let tracking = &mut session.tracking;
-            (tracking.options, tracking.is_redirect_broken) = (options, false);
+            tracking.options = options;
+            tracking.is_redirect_broken = false;
             if tracking.options.mode == Some(TrackingMode::Broadcast) {
                 tracking.changed_keys.get_or_insert_with(|| Arc::new(Mailbox::new(MAILBOX_BYTES_MAX)));
                 register_broadcast(server, session);

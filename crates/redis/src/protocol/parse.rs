@@ -305,7 +305,8 @@ impl RequestParser {
         let frame = input.split_to(bytes).freeze();
         let arguments = self.arguments.drain(..).map(|range| frame.slice(range)).collect();
         self.arguments.shrink_to(RETAINED_ARGUMENTS_MAX);
-        (self.position, self.searched) = (0, 0);
+        self.position = 0;
+        self.searched = 0;
         Request::Command { arguments, bytes }
     }
 
@@ -333,7 +334,8 @@ impl RequestParser {
 
     fn drop_parsed(&mut self, input: &mut BytesMut) {
         input.advance(self.position);
-        (self.position, self.searched) = (0, 0);
+        self.position = 0;
+        self.searched = 0;
         self.arguments.clear();
         self.arguments.shrink_to(RETAINED_ARGUMENTS_MAX);
     }

@@ -172,7 +172,8 @@ fn decompress(mut input: &[u8], length: u64) -> Result<Bytes, RdbError> {
         let mut count = usize::from(control >> 5) + 2;
         if count == 9 {
             let (&more, rest) = input.split_first().ok_or(CORRUPT)?;
-            (count, input) = (count + usize::from(more), rest);
+            count += usize::from(more);
+            input = rest;
         }
         let (&low, rest) = input.split_first().ok_or(CORRUPT)?;
         input = rest;

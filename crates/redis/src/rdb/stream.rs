@@ -168,7 +168,8 @@ pub(super) fn encode_counters(stream: &Stream) -> BytesMut {
 /// Applies the value of a [`COUNTERS_FIELD`].
 pub(super) fn set_counters(stream: &mut Stream, encoded: &[u8]) -> Result<(), RdbError> {
     let Stream { added, max_deleted, groups, .. } = read(&mut Reader::new(encoded), TYPE_WITH_COUNTERS)?;
-    (stream.added, stream.max_deleted) = (added, max_deleted);
+    stream.added = added;
+    stream.max_deleted = max_deleted;
     stream.groups.iter_mut().zip(groups).for_each(|(group, counters)| group.read = counters.read);
     Ok(())
 }

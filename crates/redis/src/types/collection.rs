@@ -51,7 +51,8 @@ pub(crate) async fn copy_to(
     let reuses_pages = mode == CopyMode::Move && slot(&collection.stored_key()) == slot(&to.stored_key(key));
     // `tree()` is `None` for the format of data level 1. `head.id` is 0 if the collection has only root pages.
     if visible.encoded_head().is_some() && (collection.head.id == 0 || reuses_pages) {
-        (collection.store, collection.key) = (to, key);
+        collection.store = to;
+        collection.key = key;
         if collection.head.id > 0 {
             collection.put_owner(Causality::Overwrite).await?;
         }
@@ -65,7 +66,8 @@ pub(crate) async fn copy_to(
         trees.push(collection.entries(tree, 0..u64::MAX).await?);
     }
     let mut copy = Collection::from_trees(to, key, visible.kind, trees);
-    (copy.expires_at_ms, copy.head.metadata) = (visible.expires_at_ms, collection.head.metadata);
+    copy.expires_at_ms = visible.expires_at_ms;
+    copy.head.metadata = collection.head.metadata;
     copy.field_expiry = collection.field_expiry;
     copy.save().await
 }
@@ -138,7 +140,8 @@ impl<'a> Collection<'a> {
             return Ok(Self::from_trees(store, key, kind, vec![Vec::new()]));
         };
         let mut collection = Self::from_trees(store, key, kind, Vec::new());
-        (collection.exists, collection.expires_at_ms) = (true, visible.expires_at_ms);
+        collection.exists = true;
+        collection.expires_at_ms = visible.expires_at_ms;
         collection.field_expiry = visible.field_expiry();
         (collection.trees, collection.head) = decode(visible)?;
         collection.has_unfinished_tree = collection.head.unfinished_root.is_some();

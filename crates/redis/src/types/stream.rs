@@ -119,7 +119,8 @@ impl<'a> Stream<'a> {
     /// Appends an entry, and updates the head's last ID and its count of all entries ever added.
     pub(crate) async fn push(&mut self, entry: &Entry) -> Result<(), CommandError> {
         let stored = encode_entry(entry);
-        (self.head.last, self.head.added) = (entry.id, self.head.added + 1);
+        self.head.last = entry.id;
+        self.head.added += 1;
         self.collection.with_tree(ENTRIES, |entries| entries.push(&stored)).await
     }
 

@@ -289,7 +289,8 @@ fn reload(path: &Path, loaded: &Mutex<LoadedFile>) {
             if modified_at.is_some() || loaded.error != reason {
                 tracing::error!(%error, "cannot read the ACL file; keeping the previous users");
             }
-            (loaded.modified_at, loaded.error) = (modified_at, reason);
+            loaded.modified_at = modified_at;
+            loaded.error = reason;
         }
     }
 }

@@ -140,8 +140,10 @@ impl User {
     /// Creates a `default` user that has all permissions and needs no password.
     pub(crate) fn unrestricted() -> Self {
         let mut user = Self::without_permissions(String::from("default"));
-        (user.enabled, user.any_password) = (true, true);
-        (user.keys, user.channels) = (vec![KeyPattern::any()], vec![MATCH_ALL]);
+        user.enabled = true;
+        user.any_password = true;
+        user.keys = vec![KeyPattern::any()];
+        user.channels = vec![MATCH_ALL];
         user.set_all_commands_allowed(true);
         user
     }

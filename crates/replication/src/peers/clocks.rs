@@ -138,7 +138,8 @@ impl Peers {
         }
         let ahead_ms = |offset: i64| offset.saturating_sub(vote.median()) / 1000;
         let mut status = self.clock_status.lock();
-        (status.system_ahead_ms, status.ahead_ms) = (ahead_ms(system), ahead_ms(system));
+        status.system_ahead_ms = ahead_ms(system);
+        status.ahead_ms = ahead_ms(system);
         if self.limits.guards_clock {
             let offset = result.unwrap_or(in_use);
             clock.set(system, offset);

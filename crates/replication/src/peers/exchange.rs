@@ -396,7 +396,8 @@ impl Session {
             {
                 self.send(&mut done).await;
                 tokio::task::yield_now().await;
-                (done_bytes, slice_start) = (0, Some(Instant::now()));
+                done_bytes = 0;
+                slice_start = Some(Instant::now());
             }
             let id = request.id;
             let is_write = is_write(&request);

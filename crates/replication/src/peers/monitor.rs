@@ -130,7 +130,8 @@ impl Monitor {
     async fn sample(&mut self, peers: &Arc<Peers>, lateness: Duration) {
         // A round trip during a stall of this node says nothing about the network.
         if lateness > DELAY_TOLERATED {
-            (self.ping, self.round_trip) = (None, Duration::ZERO);
+            self.ping = None;
+            self.round_trip = Duration::ZERO;
         }
         self.measure_round_trip(peers).await;
         let committer = peers.replica.committer();

@@ -158,8 +158,8 @@ impl Timestamps {
                 let was_too_old =
                     single.mode.timestamp().is_some_and(|old| old.plus_ms(PROPOSAL_AGE_MAX_MS) < latest);
                 let weight = if was_too_old { LATE_PROPOSAL_WEIGHT } else { 1 };
-                (single.proposals_left, single.chosen_at) =
-                    (single.proposals_left.saturating_sub(weight), Instant::now());
+                single.proposals_left = single.proposals_left.saturating_sub(weight);
+                single.chosen_at = Instant::now();
                 let is_final = single.proposals_left == 0;
                 single.mode =
                     if is_final { TimestampMode::Final(timestamp) } else { TimestampMode::Proposed(timestamp) };

@@ -219,7 +219,8 @@ impl KeyLog {
     pub(super) fn committed(&self, Appended { end, version }: Appended) {
         let mut state = self.0.lock();
         Invariant::KeyLogNeverGoesBack.check(end.position >= state.durable_end.position);
-        (state.durable_end, state.durable_version) = (end, version);
+        state.durable_end = end;
+        state.durable_version = version;
     }
 
     /// Returns the key range of the records that start at these positions.

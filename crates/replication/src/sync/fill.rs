@@ -216,7 +216,8 @@ impl PartitionCopier {
         // A pull needs its ranges in ascending order.
         moves.sort_unstable();
         if state.copying.is_empty() {
-            (state.progress_at, state.busy_period) = (Some(Instant::now()), Some((Instant::now(), 0)));
+            state.progress_at = Some(Instant::now());
+            state.busy_period = Some((Instant::now(), 0));
         }
         state.copying.extend(&moves);
         Some(Group { installed, moves, sources })
@@ -290,7 +291,8 @@ impl PartitionCopier {
                 .sum::<u64>();
             state.rate = (target_epoch(&group.installed), (*bytes as f64 / since.elapsed().as_secs_f64()) as u64);
         }
-        (state.last_error, state.progress_at) = (None, Some(Instant::now()));
+        state.last_error = None;
+        state.progress_at = Some(Instant::now());
         state.stalled.retain(|entry, _| !group.moves.contains(entry));
         state.synced.extend(group.moves);
     }

@@ -108,7 +108,8 @@ impl Snapshot {
             entry.and_modify(|earlier: &mut Object| *earlier = earlier.merge(&object)).or_insert(object);
         }
         let stored = std::mem::replace(&mut self.data, Box::new(BTreeMap::new()));
-        (self.data, self.log_end) = (Box::new(Completed { stored, captured }), log_end);
+        self.data = Box::new(Completed { stored, captured });
+        self.log_end = log_end;
         Ok(())
     }
 }

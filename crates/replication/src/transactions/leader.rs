@@ -136,7 +136,8 @@ impl<'a> Leader<'a> {
             return Ok((leader, None));
         }
         transactions.check_can_lead(placement)?;
-        (leadership.mark, leadership.rewinds) = (mark, replica.clock.rewind_count());
+        leadership.mark = mark;
+        leadership.rewinds = replica.clock.rewind_count();
         let highest = leadership.past_rounds.highest_ballot.max(promised).max(fence.unwrap_or_default());
         let ballot = BallotNumber::above(highest, replica.data.transaction_actor());
         leadership.past_rounds.highest_ballot = ballot;

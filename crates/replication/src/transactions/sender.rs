@@ -139,7 +139,8 @@ impl Sender {
                 Ok(reply) => return Some(Ok(reply)),
                 Err(AttemptError::ReplyNotStored) => return first_copy?.await.ok().map(Ok),
                 Err(AttemptError::Request(RequestError::Uncertain(_))) => {
-                    (unknown_outcomes, first_copy) = (unknown_outcomes + 1, None);
+                    unknown_outcomes += 1;
+                    first_copy = None;
                     continue;
                 }
                 Err(AttemptError::Request(RequestError::Storage(_))) => first_copy = None,

@@ -176,7 +176,8 @@ impl Session {
     /// Processes bytes that the client sends.
     pub fn record_requests(&mut self, mut bytes: &[u8], now: Instant) {
         if !self.is_waiting() {
-            (self.oldest_since, self.last_activity) = (now, now);
+            self.oldest_since = now;
+            self.last_activity = now;
         }
         while !self.is_pinned && !bytes.is_empty() {
             let Ok((used, ended)) = self.requests.scan(bytes) else { return self.pin_to_node() };
@@ -227,7 +228,8 @@ impl Session {
             Effect::EndsTransaction(id) => {
                 self.is_in_multi = false;
                 if let Some((_, end @ None)) = &mut self.transaction {
-                    (*end, self.ends_by_exec) = (Some(number), id == Id::Exec);
+                    *end = Some(number);
+                    self.ends_by_exec = id == Id::Exec;
                 }
             }
             Effect::ChangesSubscriptions => {
@@ -250,7 +252,8 @@ impl Session {
 
     /// Processes bytes that the node sends. Returns how many of them the caller must now forward to the client.
     pub fn record_replies(&mut self, bytes: &[u8], now: Instant) -> usize {
-        (self.last_activity, self.is_forwarding) = (now, true);
+        self.last_activity = now;
+        self.is_forwarding = true;
         let mut scanned = 0;
         while scanned < bytes.len() {
             // The node does not know all reasons for which a connection is pinned, so even that one may get a handover.
@@ -306,7 +309,8 @@ impl Session {
 
     /// Records that the replies have been forwarded to the client.
     pub fn record_forwarded(&mut self, now: Instant) {
-        (self.last_activity, self.is_forwarding) = (now, false);
+        self.last_activity = now;
+        self.is_forwarding = false;
     }
 
     /// Records that the session continues on a new connection to a node.

@@ -88,7 +88,9 @@ impl ReplayBuffer {
             self.bytes.extend_from_slice(part);
         } else {
             self.discard(self.bytes.len());
-            (self.lengths, self.complete_bytes, self.first_buffered) = (VecDeque::new(), 0, number + 1);
+            self.lengths = VecDeque::new();
+            self.complete_bytes = 0;
+            self.first_buffered = number + 1;
         }
     }
 
@@ -116,7 +118,8 @@ impl ReplayBuffer {
     /// Drops all complete requests.
     pub(super) fn drop_complete(&mut self) {
         self.discard(self.complete_bytes);
-        (self.lengths, self.complete_bytes) = (VecDeque::new(), 0);
+        self.lengths = VecDeque::new();
+        self.complete_bytes = 0;
     }
 
     fn discard(&mut self, bytes: usize) {
@@ -126,7 +129,8 @@ impl ReplayBuffer {
         }
         if self.bytes.is_empty() {
             // Idle connections must not retain the capacity that they needed during a burst.
-            (self.bytes, self.lengths) = (BytesMut::new(), VecDeque::new());
+            self.bytes = BytesMut::new();
+            self.lengths = VecDeque::new();
         }
     }
 }

@@ -119,7 +119,8 @@ impl Session {
     pub fn record_resumption(&mut self) {
         if let Some((first, _)) = self.resumption() {
             self.drop_requests_before(first);
-            (self.subscriber, self.handover) = (Some(Subscriber { first, is_confirmed: true }), None);
+            self.subscriber = Some(Subscriber { first, is_confirmed: true });
+            self.handover = None;
         }
     }
 }

@@ -105,7 +105,8 @@ impl Backlog {
 
     /// A gap disconnects the subscribers that it affects, so they need none of the entries.
     fn discard(&mut self) {
-        (self.first, self.bytes) = (self.end(), 0);
+        self.first = self.end();
+        self.bytes = 0;
         for Queued { kind, queued_at, .. } in std::mem::take(&mut self.entries) {
             let (gap, until) = self.gap.get_or_insert_with(|| (Gap::default(), queued_at));
             gap.add(&gap_of(&kind));
@@ -138,7 +139,8 @@ impl Backlog {
         };
         self.gap = None;
         for (entry, count) in self.entries.drain(..counts.len().min(self.entries.len())).zip(counts) {
-            (self.first, self.bytes) = (self.first + 1, self.bytes - entry_bytes(&entry.kind));
+            self.first += 1;
+            self.bytes -= entry_bytes(&entry.kind);
             if let Some(publisher) = entry.publisher {
                 let _ = publisher.send(*count);
             }

@@ -54,7 +54,8 @@ impl Debts {
         let has_changed = (&witnesses, needs_witness) != (&self.witnesses, self.needs_witness);
         let adds_debt = self.needs_witness && !needs_witness;
         self.owed.retain(|member, _| witnesses.contains(member));
-        (self.witnesses, self.needs_witness) = (witnesses, needs_witness);
+        self.witnesses = witnesses;
+        self.needs_witness = needs_witness;
         has_changed && self.change(adds_debt)
     }
 

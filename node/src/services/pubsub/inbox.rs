@@ -191,7 +191,8 @@ impl Inbox {
     /// Checks on a member. One that is down causes one gap at most. One that `may_be_running` keeps causing doubts, because new
     /// subscribers miss its messages too.
     pub(super) fn check_member(&mut self, may_be_running: impl FnOnce() -> bool) {
-        (self.was_member, self.not_member_since) = (true, None);
+        self.was_member = true;
+        self.not_member_since = None;
         let is_running = !self.is_connected() && may_be_running();
         self.running_since = is_running.then(|| self.running_since.unwrap_or_else(Instant::now));
         if self.running_since.is_some_and(|since| since.elapsed() >= RUNNING_MIN) {

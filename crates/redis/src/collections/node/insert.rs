@@ -71,7 +71,8 @@ impl Node {
         let siblings =
             node.split(Some(grown_position), if is_small { SMALL_PAGE_BYTES_MAX } else { PAGE_BYTES_MAX });
         let moved: u64 = siblings.iter().map(|sibling| sibling.page.count).sum();
-        (child.page.count, child.is_dirty) = (child.page.count + u64::from(mode == PutMode::Insert) - moved, true);
+        child.page.count = child.page.count + u64::from(mode == PutMode::Insert) - moved;
+        child.is_dirty = true;
         for sibling in siblings {
             self.bytes += sibling.size();
             position += 1;

@@ -113,7 +113,8 @@ pub(super) async fn run_commands(
         commands.iter().all(|command| command.outcome.is_some() || command.spec.access == Access::Read);
     // A command's `scope` holds the settings of its connection.
     let scope = commands.last().map(|command| command.scope).unwrap_or_default();
-    (program.options.protocol, program.options.multi_slot) = (scope.protocol.number(), is_atomic);
+    program.options.protocol = scope.protocol.number();
+    program.options.multi_slot = is_atomic;
     let script = commands.iter().find(|command| command.spec.group == "scripting");
     program.user = script.map(|script| caller_acl_line(script, server.store.level())).unwrap_or_default();
     program.options.write_quorum = script.map_or(0, |_| write_quorum(&*server.store));

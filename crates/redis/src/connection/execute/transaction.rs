@@ -278,7 +278,8 @@ async fn run_in_parts(server: &Server, mut commands: &mut [Command]) {
                 let (part, rest) = commands.split_at_mut(part_size);
                 let replies = part.iter().flat_map(|command| command.outcome.iter().flatten());
                 reply_bytes += replies.map(Reply::bytes).sum::<usize>();
-                (commands, part_size) = (rest, part_size + 1);
+                commands = rest;
+                part_size += 1;
             }
             Err(error) if part_size > 1 && error.program_failure() == ProgramFailure::OverLimit => part_size /= 2,
             Err(error) => {

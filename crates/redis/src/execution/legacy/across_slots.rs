@@ -184,7 +184,8 @@ impl CrossSlotExecutor {
                 ProgramOutcome::Done { reply, writes } => {
                     let may_reread = progress.slots.is_empty() && read_passes < READ_PASSES_MAX;
                     if may_reread && self.reread_unwritten_slots(objects, &writes, now_ms).await? {
-                        (keys_to_read, read_passes) = (Vec::new(), read_passes + 1);
+                        keys_to_read = Vec::new();
+                        read_passes += 1;
                         continue;
                     }
                     match self.store_all(objects, writes, &mut progress).await? {
@@ -199,7 +200,8 @@ impl CrossSlotExecutor {
                         // Release all locks and reacquire them in slot order, to avoid deadlock.
                         drop(locks);
                         locks = self.acquire_locks(self.contended_slots(objects.keys()), since_ms).await;
-                        (deadline, now_ms) = (Instant::now() + request_timeout, self.store.now_ms());
+                        deadline = Instant::now() + request_timeout;
+                        now_ms = self.store.now_ms();
                         progress.now_ms = now_ms;
                         keys_to_read = objects.keys().cloned().collect();
                     }

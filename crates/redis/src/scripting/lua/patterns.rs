@@ -245,7 +245,8 @@ impl<'a> Matcher<'a> {
                 [b'$'] => return Ok((from == self.subject.len()).then_some(from)),
                 [b'%', b'b', open, close, ..] => {
                     let Some(end) = self.match_balanced(open, close, from)? else { return Ok(None) };
-                    (at, from) = (at + 4, end);
+                    at += 4;
+                    from = end;
                 }
                 [b'%', b'b', ..] => return Err(Failure::Pattern("unbalanced pattern")),
                 // A frontier, `%f[set]`: the previous character must not be in the set, and the current character must be.
@@ -265,7 +266,8 @@ impl<'a> Matcher<'a> {
                 }
                 [b'%', digit @ b'0'..=b'9', ..] => {
                     let Some(end) = self.match_backreference(digit, from)? else { return Ok(None) };
-                    (at, from) = (at + 2, end);
+                    at += 2;
+                    from = end;
                 }
                 _ => {
                     let end = self.class_end(at)?;

@@ -77,7 +77,8 @@ impl Stream<'_> {
         producers.duration_seconds = duration_seconds.unwrap_or(before.duration_seconds);
         producers.messages_max = messages_max.unwrap_or(before.messages_max);
         if *producers != before {
-            (producers.count, producers.messages) = (0, 0);
+            producers.count = 0;
+            producers.messages = 0;
             self.collection.remove_tree(self.message_tree()).await?;
             self.collection.add_tree(Vec::new());
         }

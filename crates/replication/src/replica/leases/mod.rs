@@ -228,7 +228,8 @@ impl ReadLeases {
         let covers_unwanted_slots =
             is_honored_by_grantor && !lease.slots.is_subset(&wanted_slots.iter().copied().collect());
         if covers_unwanted_slots {
-            (lease.slots, lease.renew_at) = (SlotSet::default(), now + READ_LEASE_TERM + RETRY_DELAY);
+            lease.slots = SlotSet::default();
+            lease.renew_at = now + READ_LEASE_TERM + RETRY_DELAY;
         }
         covers_unwanted_slots
     }
@@ -274,7 +275,9 @@ impl ReadLeases {
         if (lease.id, lease.state) == (id, lease.request.state) {
             lease.slots.extend(&matching);
         } else {
-            (lease.id, lease.state, lease.slots) = (id, lease.request.state, matching);
+            lease.id = id;
+            lease.state = lease.request.state;
+            lease.slots = matching;
         }
         lease.until = sent_at + HOLDER_VALIDITY;
     }

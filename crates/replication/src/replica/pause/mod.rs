@@ -76,7 +76,8 @@ impl Pauses {
         let mut pauses = self.0.lock();
         let hold = CancellationToken::new();
         let pause = pauses.get_mut(&snapshot_id)?;
-        (pause.hold, pause.capture) = (Some(hold.clone().drop_guard()), Some(capture));
+        pause.hold = Some(hold.clone().drop_guard());
+        pause.capture = Some(capture);
         Some(hold)
     }
 

@@ -49,7 +49,8 @@ impl Digests {
     fn insert(&mut self, key: &[u8], digest: Digest) {
         // Most entries are removed with their objects. Those of objects that stay accumulate until all are dropped here.
         if self.bytes + entry_bytes(key) > self.bytes_max {
-            (self.by_key, self.bytes) = (HashMap::default(), 0);
+            self.by_key = HashMap::default();
+            self.bytes = 0;
         }
         if entry_bytes(key) <= self.bytes_max && self.by_key.insert(key.into(), Box::new(digest)).is_none() {
             self.bytes += entry_bytes(key);

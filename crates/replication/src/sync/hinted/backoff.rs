@@ -95,7 +95,8 @@ impl Backoff {
             if last.is_running || (is_unchanged && now < last.next_at) {
                 return false;
             }
-            (interval, oldest_ms) = (if is_unchanged { last.interval } else { interval }, last.oldest_ms);
+            interval = if is_unchanged { last.interval } else { interval };
+            oldest_ms = last.oldest_ms;
         }
         self.latest_passes
             .insert(target, Pass { is_running: true, conditions, interval, next_at: now, oldest_ms });
