@@ -18,7 +18,7 @@ use annulus_replication::clock::SystemClock;
 use annulus_replication::coordinator::Coordinator;
 use annulus_replication::net::{self, Connector, Incoming};
 use annulus_replication::peers::{
-    Clients, FRAME_BYTES_MAX, MESSAGE_BYTES_MAX, PeerService, Peers, split_protocols,
+    Clients, FRAME_BYTES_MAX, MESSAGE_BYTES_MAX, PeerService, Peers, StallMeter, split_protocols,
 };
 use annulus_replication::replica::{self, Overlay, Overlays, Replica, maintenance};
 use annulus_replication::ring_state::RingState;
@@ -96,6 +96,8 @@ pub struct Resources {
     pub actor_ids: ActorIds,
     /// The system clock.
     pub wall: SystemClock,
+    /// Measures the times in which the process does not run.
+    pub stalls: StallMeter,
     /// TLS credentials for connections with other members, the operator and clients. With `None`, nothing is encrypted, rings are
     /// not signed, and any process that can reach the peer port has full access.
     pub tls: Option<Arc<Tls>>,
@@ -105,7 +107,7 @@ impl Resources {
     /// Creates the resources of a node on `engine`, with its own committer and the system clock.
     ///
     /// # Errors
-    /// Fails if the engine cannot be written or the committer cannot be started.
+    /// Fails if the engine cannot be written or a thread cannot be started.
     pub fn open(engine: Arc<dyn Engine>, limits: &Limits, tls: Option<Arc<Tls>>) -> Result<Self, NodeError> {
         let overlays = overlays(limits);
         let committer_overlays = overlays.clone();
@@ -114,12 +116,14 @@ impl Resources {
         });
         let committer = committer.map_err(|error| NodeError::Server("committer", error.to_string()))?;
         let actor_ids = ActorIds::open(engine.clone(), rand::random())?;
+        let stalls = StallMeter::start().map_err(|error| NodeError::Server("stall meter", error.to_string()))?;
         Ok(Self {
             engine,
             committer,
             overlays,
             actor_ids,
             wall: Arc::new(|| UNIX_EPOCH.elapsed().unwrap_or_default()),
+            stalls,
             tls,
         })
     }
@@ -209,7 +213,7 @@ pub(crate) fn assemble(
     background: &CancellationToken,
 ) -> Result<NodeParts, NodeError> {
     let limits = Arc::new(limits);
-    let Resources { engine, committer, overlays, actor_ids, wall, tls } = resources;
+    let Resources { engine, committer, overlays, actor_ids, wall, stalls, tls } = resources;
     let connector = net::with_timeout(CONNECT_TIMEOUT, connector);
     let connector = match &tls {
         Some(tls) => tls.connector(connector),
@@ -220,7 +224,8 @@ pub(crate) fn assemble(
     let ring = Arc::new(ring?);
     let replica_parts = replica::ReplicaParts { engine, committer, overlays, ring: ring.clone(), actor_ids, wall };
     let replica = Arc::new(Replica::open(replica_parts, &limits)?);
-    let peers = Peers::new(ring.clone(), replica.clone(), connector, limits.clone(), background.child_token());
+    let peers =
+        Peers::new(ring.clone(), replica.clone(), connector, limits.clone(), stalls, background.child_token());
     // `Puller` fetches data from other members. `PartitionCopier` uses it to copy the key ranges of which this node becomes a replica.
     let puller = Puller::new(ring.clone(), replica.clone(), peers.clone());
     let copier = PartitionCopier::open(puller.clone())?;

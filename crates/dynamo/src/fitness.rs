@@ -5,6 +5,7 @@
 //! preference lists. So an overload of the whole ring demotes no node.
 
 use crate::preference::MemberIndex;
+use crate::probation::Probation;
 use crate::ring::Ring;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,10 +21,6 @@ const SLOWDOWN_TOLERATED: u32 = 4;
 /// A node whose CPU or network is slow assumes at least this delay for a saturated peer. In a saturated ring, requests and replies
 /// queue up at the node with the most work, however small the difference is.
 const SATURATED_DELAY_MIN: Duration = Duration::from_millis(50);
-/// How long an unfit node must be fast before it leads again. Each relapse doubles this, because a demoted node has less load, and
-/// may only appear to have recovered.
-const PROBATION_MIN: Duration = Duration::from_secs(10);
-const PROBATION_MAX: Duration = Duration::from_secs(300);
 
 /// The cause of a delay.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -72,9 +69,7 @@ pub struct Fitness {
     /// The newest first.
     samples: [Delay; SAMPLES],
     unfit: Option<Cause>,
-    /// When the node was last both unfit and slow.
-    last_slow: Option<Duration>,
-    probation: Duration,
+    probation: Probation,
 }
 
 impl Fitness {
@@ -120,15 +115,8 @@ impl Fitness {
         let delay = self.delay();
         let is_healthy =
             |report: &Report| !report.is_unfit && (delay.time <= DELAY_TOLERATED || report.beats(delay));
-        let has_quorum = |list: &Vec<MemberIndex>| {
-            let (r, w) = ring.quorums.for_list(list.len());
-            let healthy = list.iter().filter(|member| reports.get(member).is_some_and(is_healthy));
-            !list.contains(&me) || healthy.count() >= r.max(w).max(list.len() / 2 + 1)
-        };
-        let mut lists = ring.partitions.iter().flat_map(|placement| {
-            std::iter::once(&placement.preference).chain(placement.pending.iter().map(|pending| &pending.list))
-        });
-        reports.values().any(is_healthy) && lists.all(has_quorum)
+        let is_healthy_member = |member| reports.get(&member).is_some_and(is_healthy);
+        reports.values().any(is_healthy) && has_quorums(ring, me, is_healthy_member)
     }
 
     /// Decides whether the node is unfit now.
@@ -136,21 +124,32 @@ impl Fitness {
         let delay @ Delay { time, cause } = self.delay();
         let faster = reports.values().filter(|report| report.beats(delay)).count();
         let is_slow = time > DELAY_TOLERATED && faster * 2 >= reports.len();
-        let fast_for = self.last_slow.map_or(Duration::MAX, |last_slow| now.saturating_sub(last_slow));
         if is_slow && self.unfit.is_none() && has_healthy_quorum {
-            let is_relapse = fast_for < PROBATION_MAX * 2;
-            self.probation = if is_relapse { (self.probation * 2).min(PROBATION_MAX) } else { PROBATION_MIN };
+            self.probation.start(now);
             self.unfit = Some(cause);
         }
         if is_slow && let Some(previous) = self.unfit {
             // Keep the cause while it still occurs, so that the node's status does not alternate between two.
             let persists = self.samples.iter().any(|sample| sample.cause == previous && sample.time >= time);
             self.unfit = Some(if persists { previous } else { cause });
-            self.last_slow = Some(now);
-        } else if fast_for >= self.probation {
+            self.probation.restart(now);
+        } else if self.probation.is_over(now) {
             self.unfit = None;
         }
     }
+}
+
+/// Whether the members that satisfy `is_healthy` form a quorum of each preference list that includes `me`.
+pub fn has_quorums(ring: &Ring, me: MemberIndex, is_healthy: impl Fn(MemberIndex) -> bool) -> bool {
+    let has_quorum = |list: &Vec<MemberIndex>| {
+        let (r, w) = ring.quorums.for_list(list.len());
+        let healthy = list.iter().filter(|&&member| is_healthy(member));
+        !list.contains(&me) || healthy.count() >= r.max(w).max(list.len() / 2 + 1)
+    };
+    let mut lists = ring.partitions.iter().flat_map(|placement| {
+        std::iter::once(&placement.preference).chain(placement.pending.iter().map(|pending| &pending.list))
+    });
+    lists.all(has_quorum)
 }
 
 impl Report {

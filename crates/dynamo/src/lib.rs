@@ -7,7 +7,8 @@
 //! [`hlc`] is a hybrid logical clock, and [`timestamping`] uses it to order plain writes. [`wait_queue`] orders blocked clients.
 //! [`mod@write`] chooses the steps of a plain write, [`replicate`] gets its quorum, and [`read`] that of a read.
 //! [`availability`] finds the partitions that an outage affects.
-//! With [`fitness`] and [`clock_vote`], a node finds out that it is sick, and [`ranking`] then chooses other leaders.
+//! With [`fitness`] and [`clock_vote`], a node finds out that it is sick, and with [`slowness`] that a peer is slow. [`ranking`] then chooses
+//! other leaders.
 //!
 //! The crate performs no I/O and uses no clock, environment variable or entropy source. The caller passes in time and
 //! randomness, and carries out the actions that the functions return.
@@ -25,11 +26,13 @@ pub mod limiter;
 pub mod moves;
 pub mod object;
 pub mod preference;
+mod probation;
 pub mod quorum;
 pub mod ranking;
 pub mod read;
 pub mod replicate;
 pub mod ring;
+pub mod slowness;
 pub mod timestamping;
 pub mod token;
 pub mod transaction;

@@ -13,22 +13,56 @@ pub struct Standing {
     pub is_unfit: bool,
     /// The members that it cannot connect to. Two members are *linked* unless either reports the other.
     pub unlinked: BTreeSet<MemberIndex>,
+    /// See [`slowness`](crate::slowness).
+    pub marks: Marks,
+}
+
+/// What a member has found to be slow.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Marks {
+    /// The peers that it marks. The link between two members is *slow* if either marks the other.
+    pub peers: BTreeSet<MemberIndex>,
+    /// Whether its own commits are slow.
+    pub has_slow_commits: bool,
+    /// Whether it has too much work to take over slots from the ends of a slow link.
+    pub is_overloaded: bool,
 }
 
 /// The standings of the members. Without any, replicas rank in the order of their list.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Ranking(BTreeMap<MemberIndex, Standing>);
+pub struct Ranking {
+    /// Only the standings that differ from the default.
+    standings: BTreeMap<MemberIndex, Standing>,
+    /// The members that most of their peers mark.
+    slow: BTreeSet<MemberIndex>,
+}
 
-/// What counts against a replica. Links matter most, because a leader must reach a quorum and be reached by the other replicas.
+/// What counts against a replica, the most important first.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Penalty {
+    /// The part that also justifies giving up on a request in flight.
+    pub sickness: Sickness,
+    is_slow: bool,
+    slow_links: usize,
+    has_slow_commits: bool,
+}
+
+/// How sick a replica is. Links matter most, because a leader must reach a quorum and be reached by the other replicas.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Sickness {
     missing_links: usize,
     is_unfit: bool,
 }
 
+/// Collects the standings of all members.
 impl FromIterator<(MemberIndex, Standing)> for Ranking {
     fn from_iter<I: IntoIterator<Item = (MemberIndex, Standing)>>(standings: I) -> Self {
-        Self(standings.into_iter().filter(|(_, standing)| *standing != Standing::default()).collect())
+        let mut ranking = Self { standings: BTreeMap::from_iter(standings), slow: BTreeSet::new() };
+        let marked = BTreeSet::from_iter(ranking.standings.values().flat_map(|standing| &standing.marks.peers));
+        let is_slow = |&member: &MemberIndex| ranking.is_marked_by_most(member, ranking.standings.keys().copied());
+        ranking.slow = marked.into_iter().copied().filter(is_slow).collect();
+        ranking.standings.retain(|_, standing| *standing != Standing::default());
+        ranking
     }
 }
 
@@ -36,27 +70,59 @@ impl Ranking {
     /// Returns the penalty of one of the replicas in `list`.
     #[must_use]
     pub fn penalty(&self, list: &[MemberIndex], member: MemberIndex) -> Penalty {
-        if self.0.is_empty() {
+        if self.standings.is_empty() {
             return Penalty::default();
         }
-        let reports = |from, to| self.0.get(&from).is_some_and(|standing| standing.unlinked.contains(&to));
-        // The links of an unfit member may come and go, which would keep moving the lead among the others.
-        let fit = list.iter().filter(|&&other| !self.is_unfit(other));
-        let missing_links = fit.filter(|&&other| reports(member, other) || reports(other, member)).count();
-        Penalty { missing_links, is_unfit: self.is_unfit(member) }
+        // The links of an unfit or slow member may come and go, which would keep moving the lead among the others.
+        let fit = list.iter().copied().filter(|&other| !self.is_unfit(other));
+        let missing_links = fit.clone().filter(|&other| !self.are_linked(member, other)).count();
+        let slow_links = fit.filter(|&other| !self.is_slow(other) && self.has_slow_link(member, other)).count();
+        let has_overload = || list.iter().any(|&other| self.reports(other, |marks| marks.is_overloaded));
+        Penalty {
+            sickness: Sickness { missing_links, is_unfit: self.is_unfit(member) },
+            is_slow: self.is_slow(member),
+            slow_links: if slow_links > 0 && has_overload() { 0 } else { slow_links },
+            has_slow_commits: self.reports(member, |marks| marks.has_slow_commits),
+        }
+    }
+
+    /// Whether most peers of a member mark it.
+    #[must_use]
+    pub fn is_slow(&self, member: MemberIndex) -> bool {
+        self.slow.contains(&member)
+    }
+
+    /// Whether most of `voters` mark a member. Only the fit voters that are linked to it count.
+    pub fn is_marked_by_most(&self, member: MemberIndex, voters: impl Iterator<Item = MemberIndex>) -> bool {
+        let voters =
+            voters.filter(|&voter| voter != member && !self.is_unfit(voter) && self.are_linked(voter, member));
+        let (marking, others): (Vec<_>, Vec<_>) = voters.partition(|&voter| self.marks(voter, member));
+        marking.len() > others.len()
+    }
+
+    /// Whether any member marks another.
+    #[must_use]
+    pub fn has_marked_peers(&self) -> bool {
+        self.standings.values().any(|standing| !standing.marks.peers.is_empty())
+    }
+
+    /// Whether `observer` marks `member` as slow.
+    #[must_use]
+    pub fn marks(&self, observer: MemberIndex, member: MemberIndex) -> bool {
+        self.reports(observer, |marks| marks.peers.contains(&member))
     }
 
     /// Whether a member has reported that it is unfit.
     #[must_use]
     pub fn is_unfit(&self, member: MemberIndex) -> bool {
-        self.0.get(&member).is_some_and(|standing| standing.is_unfit)
+        self.standings.get(&member).is_some_and(|standing| standing.is_unfit)
     }
 
     /// Returns all replicas, the best first. Equal penalties keep the order of the list.
     #[must_use]
     pub fn order(&self, list: &[MemberIndex]) -> Members {
         let mut ordered = Members::from_slice(list);
-        if !self.0.is_empty() {
+        if !self.standings.is_empty() {
             ordered.sort_by_key(|&member| self.penalty(list, member));
         }
         ordered
@@ -65,7 +131,20 @@ impl Ranking {
     /// Returns the first replica in that order that is up.
     pub fn first(&self, list: &[MemberIndex], is_up: impl Fn(MemberIndex) -> bool) -> Option<MemberIndex> {
         let mut up = list.iter().copied().filter(|&member| is_up(member));
-        if self.0.is_empty() { up.next() } else { up.min_by_key(|&member| self.penalty(list, member)) }
+        if self.standings.is_empty() { up.next() } else { up.min_by_key(|&member| self.penalty(list, member)) }
+    }
+
+    fn are_linked(&self, left: MemberIndex, right: MemberIndex) -> bool {
+        let reports = |from, to| self.standings.get(&from).is_some_and(|standing| standing.unlinked.contains(&to));
+        !reports(left, right) && !reports(right, left)
+    }
+
+    fn has_slow_link(&self, left: MemberIndex, right: MemberIndex) -> bool {
+        (self.marks(left, right) || self.marks(right, left)) && self.are_linked(left, right)
+    }
+
+    fn reports(&self, member: MemberIndex, condition: impl FnOnce(&Marks) -> bool) -> bool {
+        self.standings.get(&member).is_some_and(|standing| condition(&standing.marks))
     }
 }
 
@@ -81,6 +160,7 @@ mod tests {
         let standing = |member: MemberIndex| Standing {
             is_unfit: unfit.contains(&member.0),
             unlinked: cuts.iter().filter(|(from, _)| *from == member.0).map(|&(_, to)| MemberIndex(to)).collect(),
+            marks: Marks::default(),
         };
         let heard = LIST.into_iter().filter(|&member| is_up(member));
         let ranking: Ranking = heard.map(|member| (member, standing(member))).collect();

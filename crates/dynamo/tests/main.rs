@@ -14,5 +14,6 @@ mod object_scenarios;
 mod preference;
 mod protocol;
 mod quorum;
+mod slow_nodes;
 mod token;
 mod transaction;

@@ -3,7 +3,7 @@
 //! lowest-ranked eighth. Tokens are hashes, so each sample is representative. All nodes therefore evict keys of similar rank, without
 //! coordination or an index.
 //!
-//! Nearly every read of a key reaches its first reachable replica, so that node is asked when the key was last read.
+//! All replicas are asked when a key was last read. Nearly every read reaches the first replica, but that role moves when a node is slow.
 
 use super::collector::Collector;
 use super::scan::ScannedObject;
@@ -184,30 +184,27 @@ impl Sample {
         self.tombstones.1.checked_div(self.tombstones.0)
     }
 
-    /// Raises the rank of each candidate to the time of its last read. A read that only this node has seen counts too.
+    /// Raises the rank of each candidate to the time of its last read on any replica.
     pub async fn rank_by_reads(&mut self, collector: &Collector, installed: &InstalledRing) {
-        let up = collector.reachable_members(installed);
-        let replicas = collector.leader.peers.ranking();
-        let mut by_first_replica = BTreeMap::<Option<MemberIndex>, Vec<&mut Candidate>>::new();
-        for candidate in &mut self.candidates {
-            let list = &installed.placement(slot_token(candidate.token.slot())).preference;
-            by_first_replica
-                .entry(replicas.first(list, |member| up.contains(&member)))
-                .or_default()
-                .push(candidate);
-        }
-        let ranking = by_first_replica.into_iter().map(|(member, candidates)| async move {
-            let tokens = candidates.iter().map(|candidate| candidate.token.0).collect();
-            let remote_ms = idle_times_ms(collector, member, tokens).await;
-            let replica = &collector.replica;
-            let now_ms = replica.clock.now_ms();
-            for (at, candidate) in candidates.into_iter().enumerate() {
-                let local_ms = replica.observers.last_reads.idle_ms(candidate.token);
-                let idle_ms = local_ms.min(*remote_ms.get(at).unwrap_or(&u64::MAX));
-                candidate.rank = candidate.rank.max(Hlc::from_wall(now_ms.saturating_sub(idle_ms)));
+        let mut by_replica = BTreeMap::<MemberIndex, Vec<usize>>::new();
+        for (position, candidate) in self.candidates.iter().enumerate() {
+            for &member in &installed.placement(slot_token(candidate.token.slot())).preference {
+                by_replica.entry(member).or_default().push(position);
             }
-        });
-        join_all(ranking.collect::<Vec<_>>()).await;
+        }
+        let tokens =
+            |positions: &[usize]| positions.iter().map(|&position| self.candidates[position].token).collect();
+        let queries = by_replica
+            .iter()
+            .map(|(&member, positions)| idle_times_ms(collector, installed, member, tokens(positions)));
+        let replies = join_all(queries.collect::<Vec<_>>()).await;
+        let now_ms = collector.replica.clock.now_ms();
+        for (positions, times_ms) in by_replica.into_values().zip(replies) {
+            for (position, idle_ms) in positions.into_iter().zip(times_ms) {
+                let rank = &mut self.candidates[position].rank;
+                *rank = Hlc::from_wall(now_ms.saturating_sub(idle_ms)).max(*rank);
+            }
+        }
     }
 
     /// Returns keys from the lowest-ranked eighth, whose eviction frees `excess_bytes` if they are enough.
@@ -228,9 +225,20 @@ impl Sample {
     }
 }
 
-/// Asks a peer how long ago keys were read. Returns nothing if `member` is this node, or does not respond.
-async fn idle_times_ms(collector: &Collector, member: Option<MemberIndex>, tokens: Vec<u64>) -> Vec<u64> {
-    let Some(peer) = member.and_then(|member| collector.leader.peers.by_index(member)) else { return Vec::new() };
+/// Returns how long ago a member has read some keys. Returns nothing if it is down or sick, or does not respond.
+async fn idle_times_ms(
+    collector: &Collector,
+    installed: &InstalledRing,
+    member: MemberIndex,
+    tokens: Vec<Token>,
+) -> Vec<u64> {
+    if installed.me == Some(member) {
+        return tokens.into_iter().map(|token| collector.replica.observers.last_reads.idle_ms(token)).collect();
+    }
+    let Some(peer) = collector.leader.peers.by_index(member).filter(|peer| peer.is_responsive()) else {
+        return Vec::new();
+    };
+    let tokens = tokens.into_iter().map(|token| token.0).collect();
     let no_key = Bytes::new();
     let request = peer.request(no_key, NO_PLACEMENT_EPOCH, Operation::GetIdleTimes(GetIdleTimes { tokens }));
     match tokio::time::timeout(IDLE_TIMES_TIMEOUT, request).await {

@@ -1,6 +1,7 @@
 //! Cache mode: which keys nodes evict, and how clients are notified.
 
 use super::cluster::{Cluster, wait_until, with_payload, with_value};
+use super::sick::leads;
 use super::virtual_time::{START_MS, VirtualRing, query};
 use crate::front_ends::server::open_connection;
 use annulus_node::config::Limits;
@@ -185,9 +186,9 @@ async fn volatile_lru_also_retains_the_keys_without_an_expiry() {
 }
 
 /// Returns a stopped cache with large disks, which stores the object under `2 * CAPACITY` keys.
-fn virtual_cache(object: &Object) -> VirtualRing {
+fn virtual_cache(order: EvictionOrder, object: &Object) -> VirtualRing {
     let mut ring = VirtualRing::with_size(NODES, PARTITIONS);
-    let eviction = Eviction { order: EvictionOrder::AllkeysLrm, threshold_percent: 10, volume_bytes: None };
+    let eviction = Eviction { order, threshold_percent: 10, volume_bytes: None };
     let policy = Policy { eviction: Some(eviction), ..Policy::default() };
     ring.view = RingView::new(Ring { policy, ..ring.view.ring().clone() }).unwrap();
     ring.preload((0..2 * CAPACITY).map(|number| format!("key:{number}")), object);
@@ -206,8 +207,38 @@ async fn evict_on_first_node(ring: &VirtualRing) -> usize {
 }
 
 #[tokio::test(start_paused = true)]
+async fn keys_that_a_slow_node_has_served_as_the_first_replica_are_retained() {
+    let object = with_value(&Object::default(), 1, START_MS - 60_000, &[7; VALUE_BYTES]);
+    let mut ring = virtual_cache(EvictionOrder::AllkeysLru, &object);
+    ring.start().await;
+    let keys = (0..2 * CAPACITY).map(|number| format!("key:{number}"));
+    let hot = Vec::from_iter(keys.filter(|key| ring.replicas(key)[0] == 2).take(CAPACITY / 4));
+    let count_hot = format!("EXISTS {}", hot.join(" "));
+    let mut client = ring.client(2).await;
+    // Get leases first, so that no other replica learns of the reads of the hot keys.
+    let same_slots = Vec::from_iter(hot.iter().map(|key| format!("{{{key}}}:missing")));
+    for _ in 0..10 {
+        let _: usize = query(&mut client, &format!("EXISTS {}", same_slots.join(" "))).await;
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    assert_eq!(query::<usize>(&mut client, &count_hot).await, hot.len());
+
+    ring.network.slow_down(2, [0, 1]);
+    let mut other = ring.client(0).await;
+    for _ in 0..40 {
+        let () = query(&mut other, "SET traffic v").await;
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    assert!(!leads(&ring, 2, 0).await);
+    evict_on_first_node(&ring).await;
+    assert_eq!(query::<usize>(&mut other, &count_hot).await, hot.len());
+    ring.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn keys_evicted_by_a_node_whose_clock_is_ahead_are_collected() {
-    let mut ring = virtual_cache(&with_value(&Object::default(), 1, START_MS, &[7; VALUE_BYTES]));
+    let mut ring =
+        virtual_cache(EvictionOrder::AllkeysLrm, &with_value(&Object::default(), 1, START_MS, &[7; VALUE_BYTES]));
     ring.limits.guards_clock = false;
     ring.start().await;
     *ring.stopped_clock.lock().unwrap() = Some((0, START_MS + 86_400_000));
@@ -223,8 +254,8 @@ async fn keys_evicted_by_a_node_whose_clock_is_ahead_are_collected() {
 #[tokio::test(start_paused = true)]
 async fn evicting_a_stale_copy_is_not_reported_and_keeps_the_newer_value() {
     let stale = with_value(&Object::default(), 1, START_MS - 1000, &[7; VALUE_BYTES]);
-    let mut ring = virtual_cache(&with_value(&stale, 1, START_MS, b"newer"));
-    ring.engines[0] = virtual_cache(&stale).engines.remove(0);
+    let mut ring = virtual_cache(EvictionOrder::AllkeysLrm, &with_value(&stale, 1, START_MS, b"newer"));
+    ring.engines[0] = virtual_cache(EvictionOrder::AllkeysLrm, &stale).engines.remove(0);
     ring.start().await;
     evict_on_first_node(&ring).await;
     let mut client = ring.client(0).await;
@@ -243,7 +274,7 @@ async fn volatile_eviction_retains_a_sibling_without_an_expiry() {
     };
     let volatile = written(2, Some(START_MS + 3_600_000));
     for order in [EvictionOrder::VolatileTtl, EvictionOrder::VolatileLru] {
-        let mut ring = virtual_cache(&volatile);
+        let mut ring = virtual_cache(EvictionOrder::AllkeysLrm, &volatile);
         let eviction = Some(Eviction { order, threshold_percent: 10, volume_bytes: None });
         let policy = Policy { eviction, ..Policy::default() };
         ring.view = RingView::new(Ring { policy, ..ring.view.ring().clone() }).unwrap();

@@ -82,6 +82,7 @@ mod sibling_limits;
 mod siblings;
 mod siblings_api;
 mod sick;
+mod slow;
 mod slow_disk;
 mod small_frames;
 mod snapshots;

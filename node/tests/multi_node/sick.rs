@@ -76,7 +76,7 @@ async fn check(reason: &str, stays_ready: bool, inject: impl Fn(&VirtualRing, us
 }
 
 /// Whether `observer` routes any hash slot to `node`.
-async fn leads(ring: &VirtualRing, node: usize, observer: usize) -> bool {
+pub async fn leads(ring: &VirtualRing, node: usize, observer: usize) -> bool {
     let nodes: String = query(&mut ring.client(observer).await, "CLUSTER NODES").await;
     !nodes.lines().nth(node).unwrap().ends_with("connected")
 }

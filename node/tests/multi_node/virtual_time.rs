@@ -10,6 +10,7 @@ use annulus_proto::v1::control_client::ControlClient;
 use annulus_proto::v1::key_value_client::KeyValueClient;
 use annulus_proto::v1::{SignedRing, StatusRequest};
 use annulus_replication::net::{self, BoxedIo, Connector, Incoming};
+use annulus_replication::peers::StallMeter;
 use annulus_replication::replica::storage_key;
 use annulus_replication::storage::{ActorIds, Committer, Engine, Keyspace, MemoryEngine, Mutation};
 use dynamo::moves::{self, DesiredMember, DesiredRing};
@@ -41,6 +42,8 @@ const COMMIT_TIME: Duration = Duration::from_millis(2);
 pub const RESETS_CONNECTION: &str = "resets-connection";
 /// The number of a guest in the [`Network`].
 pub const GUEST: usize = usize::MAX;
+/// See [`Network::slow_links`].
+pub const SLOW_LINK_DELAY: Duration = Duration::from_millis(20);
 const PIPE_BYTES: usize = 64 << 10;
 
 /// A simulated listening port. While its node is running, it holds the channel through which new connections reach the node.
@@ -94,11 +97,18 @@ pub struct Network {
     pub resets: Mutex<HashMap<[usize; 2], u32>>,
     /// The nodes whose messages each take 200 ms longer.
     pub distant: Mutex<Vec<usize>>,
+    /// The links on which each message takes [`SLOW_LINK_DELAY`] longer, each given as sender and receiver.
+    pub slow_links: Mutex<Vec<[usize; 2]>>,
     /// The nodes that have crashed, in order.
     crashes: Mutex<Vec<usize>>,
 }
 
 impl Network {
+    /// Makes the links between a node and some peers slow, in both directions.
+    pub fn slow_down(&self, node: usize, peers: impl IntoIterator<Item = usize>) {
+        self.slow_links.lock().unwrap().extend(peers.into_iter().flat_map(|peer| [[node, peer], [peer, node]]));
+    }
+
     /// Returns a test for whether one of the nodes has crashed since this call.
     fn watch_crashes(self: &Arc<Self>, nodes: [usize; 2]) -> impl Fn() -> bool + use<> {
         let (network, before) = (self.clone(), self.crashes.lock().unwrap().len());
@@ -362,7 +372,7 @@ impl VirtualRing {
         });
         // Issues the IDs under which this node's writes appear in version vectors.
         let actor_ids = ActorIds::open(engine.clone(), rand::random()).unwrap();
-        Resources { engine, committer, overlays, actor_ids, wall, tls: None }
+        Resources { engine, committer, overlays, actor_ids, wall, stalls: StallMeter::default(), tls: None }
     }
 
     /// Returns the function with which `node` connects to its peers. Each connection passes through a [`relay`] in each direction.
@@ -426,6 +436,9 @@ async fn relay(
         }
         if network.distant.lock().unwrap().contains(&ends[0]) {
             sleep(Duration::from_millis(200)).await;
+        }
+        if network.slow_links.lock().unwrap().contains(&ends) {
+            sleep(SLOW_LINK_DELAY).await;
         }
         let _ = network.cannot_connect.subscribe().wait_for(|nodes| !nodes.contains(&opener)).await.is_ok();
         let _ = network.cut.subscribe().wait_for(|cut| !cut.contains(&ends)).await.is_ok();

@@ -5,6 +5,7 @@ use crate::shared::Shared;
 use crate::sockets;
 use annulus_node::config::Limits;
 use annulus_node::node::{self, Identity, Listeners, Resources};
+use annulus_replication::peers::StallMeter;
 use annulus_replication::storage::{ActorIds, Committer, Engine};
 use std::sync::Arc;
 use std::time::Duration;
@@ -66,7 +67,8 @@ pub async fn run(shared: Arc<Shared>, node: usize) {
             Duration::from_millis(shared.wall_ms(node).saturating_add_signed(step_ms))
         })
     };
-    let resources = Resources { engine, committer, overlays, actor_ids, wall, tls: None };
+    let resources =
+        Resources { engine, committer, overlays, actor_ids, wall, stalls: StallMeter::default(), tls: None };
     // The incarnation is the UUID of the volume's data. An empty volume gets a new one.
     let identity = Identity { cluster: shared.cluster, incarnation: volume.incarnation, name: name(node) };
     let listeners = Listeners {

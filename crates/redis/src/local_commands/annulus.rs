@@ -102,11 +102,11 @@ fn routes(server: &Server) -> Result<Reply, CommandError> {
     if quorums.r.saturating_add(quorums.w) <= quorums.n || overview.unreachable.len() > 1 {
         return Ok(Reply::Bulk(Bytes::new()));
     }
-    // With r = 1, the first replica would not learn of the reads, which eviction needs.
-    let prefers_zone = server.store.limits().zone_local_reads && quorums.r > 1;
+    let prefers_zone = server.store.limits().zone_local_reads;
     let me = view.ring().member_by_incarnation(overview.incarnation).filter(|_| prefers_zone);
     let is_nearby = |member: &&MemberIndex| {
-        me.is_some_and(|me| view.are_in_same_zone(me.index, **member)) && !overview.ranking.is_unfit(**member)
+        let is_fast_neighbor = |me| view.are_in_same_zone(me, **member) && !overview.ranking.marks(me, **member);
+        me.is_some_and(|me| is_fast_neighbor(me.index)) && !overview.ranking.is_unfit(**member)
     };
     let lines = slot_ranges(&view, &overview).into_iter().filter_map(|range| {
         let member = view.member(*range.members.iter().find(is_nearby).or(range.members.first())?)?;

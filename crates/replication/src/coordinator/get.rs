@@ -216,13 +216,15 @@ impl Coordinator {
     }
 
     /// With zone-local reads, returns a healthy replica in this node's zone, unless the first replica is in that zone. A quorum of two
-    /// still includes the first replica, which holds the read lease, and whose read times guide eviction.
+    /// still includes the first replica, which holds the read lease.
     fn nearby_replica(&self, installed: &InstalledRing, list: &[MemberIndex]) -> Option<MemberIndex> {
         let me = installed.me.filter(|_| self.quorum.limits.zone_local_reads)?;
         let peers = &self.quorum.peers;
         let is_nearby = |member: MemberIndex| installed.view.are_in_same_zone(me, member);
-        let is_healthy = |member| peers.by_index(member).is_some_and(|peer| peer.is_up() && !peer.is_unfit());
-        peers.first_other_replica(list).filter(|&first| !is_nearby(first))?;
+        let is_fit = |member| peers.by_index(member).is_some_and(|peer| peer.is_up() && !peer.is_unfit());
+        // The marks of other zones may only reflect their distance.
+        let is_healthy = |member| is_fit(member) && !peers.ranking().marks(me, member);
+        peers.first_other_replica(installed, list).filter(|&first| !is_nearby(first))?;
         list.iter().copied().find(|&member| is_nearby(member) && is_healthy(member))
     }
 

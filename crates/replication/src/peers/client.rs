@@ -7,6 +7,7 @@
 use super::caller::PeerClock;
 use super::frames::{FrameError, FrameReader, FrameWriter, Received, handshake_frame, ring_frame};
 use super::health::{HEARTBEAT_INTERVAL, IdleMode, IdleTimeout, PeerHealth, SUSPECTED_AFTER};
+use super::measurements::{LARGE_FRAME_BYTES, Measurements};
 use super::operations::{has_prompt_reply, is_supported, is_write, request_bytes};
 use super::pending::{NOTICE_ID, OutstandingBytes, PeerResult, Pending, PendingRequests};
 use super::probe::Probe;
@@ -93,6 +94,7 @@ pub struct Peer {
     pub(super) standing: parking_lot::Mutex<Standing>,
     pub(super) delay_ms: AtomicU32,
     pub(super) is_saturated: AtomicBool,
+    pub(super) measurements: parking_lot::Mutex<Measurements>,
     clock: PeerClock,
     /// While no stream is open, requests wait for one until this time.
     connect_deadline: parking_lot::Mutex<Instant>,
@@ -128,6 +130,7 @@ impl Peer {
             standing: parking_lot::Mutex::default(),
             delay_ms: AtomicU32::new(0),
             is_saturated: AtomicBool::new(false),
+            measurements: parking_lot::Mutex::default(),
             clock: PeerClock::default(),
             connect_deadline: parking_lot::Mutex::new(Instant::now() + FIRST_CONNECT_WAIT_MAX),
             probe: Probe::default(),
@@ -238,6 +241,13 @@ impl Peer {
         let _ = self.send(no_key, NO_PLACEMENT_EPOCH, Operation::Read(Read::default()), drop);
     }
 
+    /// Sends a ping if the peer is up, and has sent nothing for this long.
+    pub(super) fn ping_if_silent_for(self: &Arc<Self>, time: Duration) {
+        if self.is_up() && !self.health.was_heard_within(time) {
+            self.send_ping();
+        }
+    }
+
     /// Whether there is no stream to the peer, but one is expected shortly. Requests then wait for it.
     #[must_use]
     pub(crate) fn is_connecting(&self) -> bool {
@@ -318,8 +328,8 @@ impl Peer {
             self.outstanding_bytes.reserve(request_bytes(&request), share).ok_or(PeerError::Overloaded)?;
         // Count the request before anything can complete it. Otherwise the failure detector could wait for a request that has
         // already completed.
-        self.health.record_request(is_prompt);
-        let pending = Pending { is_prompt, on_reply: Box::new(on_reply), _reservation: reservation };
+        let sent_at = self.health.record_request(is_prompt);
+        let pending = Pending { is_prompt, sent_at, on_reply: Box::new(on_reply), _reservation: reservation };
         self.pending
             .push(request, pending, share(self.requests_max))
             .inspect_err(|_| self.health.record_abandoned(is_prompt))
@@ -341,12 +351,20 @@ impl Peer {
         self.is_connected() || self.is_connecting()
     }
 
-    /// Passes a reply to the callback of its request.
-    fn dispatch_reply(&self, reply: Reply) {
-        let Some(Pending { is_prompt, on_reply, _reservation }) = self.pending.take(reply.id) else { return };
-        self.health.record_response(is_prompt);
+    /// Passes a reply to the callback of its request. Returns how long ago that request was sent.
+    fn dispatch_reply(&self, reply: Reply) -> Option<Duration> {
+        let Pending { is_prompt, sent_at, on_reply, _reservation } = self.pending.take(reply.id)?;
+        let now = self.health.record_response(is_prompt);
         self.probe.record_response();
         on_reply(reply.result.ok_or(PeerError::Protocol));
+        Some(now.saturating_sub(sent_at))
+    }
+
+    /// Records the size of a frame in either direction.
+    fn record_frame_size(&self, bytes: usize) {
+        if bytes > LARGE_FRAME_BYTES {
+            self.measurements.lock().record_large_frame(bytes);
+        }
     }
 
     /// Removes the requests whose flags `hello` lacks, and fails them as an older node would. This check cannot be made when a
@@ -354,7 +372,7 @@ impl Peer {
     fn reject_unsupported(&self, requests: &mut Vec<Request>, hello: &Hello) {
         for request in requests.extract_if(.., |request| !is_supported(request, hello)) {
             // A notice is not pending.
-            let Some(Pending { is_prompt, on_reply, _reservation }) = self.pending.take(request.id) else {
+            let Some(Pending { is_prompt, on_reply, _reservation, .. }) = self.pending.take(request.id) else {
                 continue;
             };
             self.health.record_abandoned(is_prompt);
@@ -536,6 +554,7 @@ async fn send_frames<W: AsyncWrite + Unpin>(
                 tokio::task::yield_now().await;
                 frame.requests = peer.pending.next_batch();
                 peer.reject_unsupported(&mut frame.requests, hello);
+                peers.record_traffic(&frame.requests);
                 peer.clock.stamp(&mut frame, peers.clock, peer.health.outstanding_since());
             }
             // Every frame carries the epoch. Send a frame as soon as the epoch changes, so that an outdated peer requests the ring.
@@ -544,7 +563,10 @@ async fn send_frames<W: AsyncWrite + Unpin>(
             () = heartbeats.next(|| peer.health.outstanding_since().is_some()) => {}
         }
         frame.epoch = frame.epoch.max(peers.ring.epoch());
-        outgoing.add_requests(frame)?.into_iter().for_each(|failure| peer.dispatch_reply(failure));
+        for failure in outgoing.add_requests(frame)? {
+            peer.dispatch_reply(failure);
+        }
+        peer.record_frame_size(outgoing.buffered_bytes());
         // Requests that queue up while the socket is full go out as one batch.
         outgoing.flush().await?;
     }
@@ -567,25 +589,29 @@ async fn receive_frames<R: AsyncRead + Unpin>(
         idle_timeout.record_message();
         peer.health.record_message();
         peer.is_sending_parts.store(matches!(received, Received::Part), Ordering::Relaxed);
-        let Received::Frame(frame) = received else { continue };
+        let Received::Frame(mut frame) = received else { continue };
+        peer.record_frame_size(incoming.last_frame_bytes());
         peer.clock.observe(&frame);
         peer.delay_ms.store(frame.delay_ms, Ordering::Relaxed);
         peer.is_saturated.store(frame.is_saturated, Ordering::Relaxed);
-        if let Some(standing) = frame.standing {
+        if let Some(standing) = frame.standing.take() {
             peers.set_standing(peer, standing);
         }
         if frame.ring_wanted {
             // If the channel is full, the ring is already about to be sent.
             let _ = ring_wanted.try_send(());
         }
-        if let Some(ring) = frame.ring {
+        if let Some(ring) = frame.ring.take() {
             peers.install_ring_if_newer(frame.epoch, ring).await;
         }
         if frame.leaving {
             peer.leaving.store(true, Ordering::Release);
         }
         peers.record_flushes(&frame.flushed).await;
-        frame.replies.into_iter().for_each(|reply| peer.dispatch_reply(reply));
+        let mut replies = std::mem::take(&mut frame.replies).into_iter();
+        let reply_time = replies.next().and_then(|first| peer.dispatch_reply(first));
+        replies.for_each(|reply| _ = peer.dispatch_reply(reply));
+        peer.measurements.lock().record_frame(&frame, reply_time);
         if frame.leaving && peer.pending.len() == 0 {
             return Err(StreamError::ShutDown);
         }

@@ -137,6 +137,8 @@ impl PeerService {
             standing: standing.has_changed().unwrap_or(false).then(|| standing.borrow_and_update().clone()),
             is_saturated: self.peers.is_saturated.load(Relaxed),
             delay_ms: self.peers.delay_ms.load(Relaxed),
+            busy_ms: self.peers.busy_ms.load(Relaxed),
+            commit_ms: self.peers.commit_ms.load(Relaxed),
             ..frame
         };
         // Do not wait for the remaining replies. The sender learns from the closed connection that they are lost.
@@ -266,6 +268,8 @@ impl Session {
                 idle_timeout.record_message();
                 continue;
             }
+            let arrived_us = session.peers.clock.reading_at(Instant::now());
+            session.peers.record_traffic(&frame.requests);
             let permit = tokio::select! {
                 biased;
                 permit = budget.reserve(&frame.requests) => permit,
@@ -273,7 +277,7 @@ impl Session {
                 () = session.send_heartbeats(&mut heartbeats) => return,
             };
             if permit.is_none() {
-                session.refuse_writes(&mut frame.requests).await;
+                session.refuse_writes(&mut frame.requests, arrived_us).await;
             }
             // Reset the timeout only now, so that the wait for the permit does not count as silence of the sender.
             idle_timeout.record_message();
@@ -287,7 +291,7 @@ impl Session {
             let (requests, need_new_ring) = split_by_epoch(frame.requests, session.peers.ring.epoch());
             let requests_guard =
                 Arc::new(RequestsGuard { grace_period: grace_period_guard, _outstanding: outstanding.clone() });
-            let frame_guard = FrameGuard { permit: permit.map(Arc::new), requests_guard, caller };
+            let frame_guard = FrameGuard { permit: permit.map(Arc::new), requests_guard, caller, arrived_us };
             session.start_requests(requests, &writes_tx, &frame_guard).await;
             if !need_new_ring.is_empty() {
                 tokio::spawn(session.clone().start_after_new_ring(need_new_ring, writes_tx.clone(), frame_guard));
@@ -311,11 +315,11 @@ impl Session {
     }
 
     /// Removes the writes from `requests`, and refuses them. A storage error would let hints replace this replica without a probe.
-    async fn refuse_writes(&self, requests: &mut Vec<Request>) {
+    async fn refuse_writes(&self, requests: &mut Vec<Request>, arrived_us: u64) {
         let refusal = failure_reply(failure::Code::Overloaded, "its disk cannot keep up");
         let refused = requests.extract_if(.., |request| is_write(request));
         let mut replies = refused.map(|request| Reply { id: request.id, result: Some(refusal.clone()) }).collect();
-        self.send(&mut replies).await;
+        self.send(&mut replies, arrived_us).await;
     }
 
     /// Sends a heartbeat, which may also request the sender's newer ring.
@@ -384,6 +388,7 @@ impl Session {
         writes_tx: &mpsc::UnboundedSender<PendingWrites>,
         frame_guard: &FrameGuard,
     ) {
+        let arrived_us = frame_guard.arrived_us;
         let mut done = Vec::new();
         let mut done_bytes = 0;
         let mut committing = Vec::new();
@@ -394,7 +399,7 @@ impl Session {
             if matches!(&request.operation, Some(Operation::Read(read)) if !read.command.is_empty())
                 && slice_start.get_or_insert_with(Instant::now).elapsed() >= COMMANDS_SLICE
             {
-                self.send(&mut done).await;
+                self.send(&mut done, arrived_us).await;
                 tokio::task::yield_now().await;
                 done_bytes = 0;
                 slice_start = Some(Instant::now());
@@ -414,7 +419,7 @@ impl Session {
                     };
                     done.push(Reply { id, result: Some(result) });
                     if done_bytes > BATCH_BYTES_MAX {
-                        self.send(&mut done).await;
+                        self.send(&mut done, arrived_us).await;
                         done_bytes = 0;
                     }
                 }
@@ -424,26 +429,31 @@ impl Session {
                 None => waiting_non_writes.push((id, handled)),
             }
         }
-        self.send(&mut done).await;
+        self.send(&mut done, arrived_us).await;
         if !committing.is_empty() {
-            let _ = writes_tx.send(PendingWrites { committing, _frame_guard: frame_guard.clone() });
+            let _ = writes_tx.send(PendingWrites { committing, frame_guard: frame_guard.clone() });
         }
         if !waiting_writes.is_empty() {
-            tokio::spawn(self.clone().reply_when_done(waiting_writes, frame_guard.clone()));
+            tokio::spawn(self.clone().reply_when_done(waiting_writes, arrived_us, frame_guard.clone()));
         }
         if !waiting_non_writes.is_empty() {
-            tokio::spawn(self.clone().reply_when_done(waiting_non_writes, frame_guard.requests_guard.clone()));
+            tokio::spawn(self.clone().reply_when_done(
+                waiting_non_writes,
+                arrived_us,
+                frame_guard.requests_guard.clone(),
+            ));
         }
     }
 
     /// Acknowledges writes when they are durable. The replies to all writes of one disk sync are sent in one frame.
     async fn acknowledge_writes(self: Arc<Self>, mut frames: mpsc::UnboundedReceiver<PendingWrites>) {
         let mut replies = Vec::new();
+        let mut arrived_us = 0;
         loop {
             let frame = match frames.try_recv() {
                 Ok(frame) => frame,
                 Err(_) => {
-                    self.send(&mut replies).await;
+                    self.send(&mut replies, arrived_us).await;
                     let Some(frame) = frames.recv().await else { return };
                     frame
                 }
@@ -452,17 +462,20 @@ impl Session {
                 let outcome = match (&mut commit).now_or_never() {
                     Some(outcome) => outcome,
                     None => {
-                        self.send(&mut replies).await;
+                        self.send(&mut replies, arrived_us).await;
                         commit.await
                     }
                 };
+                if replies.is_empty() {
+                    arrived_us = frame.frame_guard.arrived_us;
+                }
                 replies.push(Reply { id, result: Some(self.handler.reply_to_write(outcome, ack)) });
             }
         }
     }
 
     /// Replies to requests that wait for queue capacity or for other nodes, and holds the guard until they complete.
-    async fn reply_when_done<G: Send>(self: Arc<Self>, waiting: Vec<Waiting>, _guard: G) {
+    async fn reply_when_done<G: Send>(self: Arc<Self>, waiting: Vec<Waiting>, arrived_us: u64, _guard: G) {
         let handler = &self.handler;
         let pending = waiting.into_iter().map(|(id, handled)| async move {
             let result = match handled.await {
@@ -478,16 +491,18 @@ impl Session {
             while let Some(Some(reply)) = pending.next().now_or_never() {
                 replies.push(reply);
             }
-            self.send(&mut replies).await;
+            self.send(&mut replies, arrived_us).await;
         }
     }
 
-    async fn send(&self, replies: &mut Vec<Reply>) {
+    /// Sends replies in one frame. `arrived_us` is the reading of this node's clock when the request of the first one arrived.
+    async fn send(&self, replies: &mut Vec<Reply>, arrived_us: u64) {
         if replies.is_empty() {
             return;
         }
         let replies = std::mem::take(replies);
         let mut frame = self.empty_frame();
+        let held_us = u32::try_from(frame.clock_us.saturating_sub(arrived_us)).unwrap_or(u32::MAX).max(1);
         if replies.iter().any(is_stale) {
             let newest = ring_frame(&self.peers.ring);
             // The sender's ring is stale. Attach the current ring, because the sender cannot request it on this stream. Sending
@@ -496,7 +511,7 @@ impl Session {
                 frame = newest;
             }
         }
-        let _ = self.replies.send(Frame { replies, ..frame }).await;
+        let _ = self.replies.send(Frame { replies, held_us, ..frame }).await;
     }
 }
 
@@ -523,7 +538,7 @@ type Waiting = (u64, BoxFuture<'static, Handled>);
 struct PendingWrites {
     /// The ID, the commit and the acknowledgement of each request.
     committing: Vec<(u64, Submitted, Stored)>,
-    _frame_guard: FrameGuard,
+    frame_guard: FrameGuard,
 }
 
 /// Held until all writes of a frame are stored.
@@ -532,6 +547,8 @@ struct FrameGuard {
     permit: Option<Arc<OwnedSemaphorePermit>>,
     requests_guard: Arc<RequestsGuard>,
     caller: Caller,
+    /// The reading of this node's clock when the frame arrived.
+    arrived_us: u64,
 }
 
 impl FrameGuard {

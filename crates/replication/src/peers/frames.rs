@@ -87,6 +87,7 @@ pub(super) fn handshake_frame(ring: &RingState, receiver: Uuid) -> Frame {
         supports_scripts: true,
         supports_debts: true,
         supports_leaving_runs: true,
+        supports_marks: true,
         run: ring.run(),
         uptime_ms: ring.uptime().as_millis() as u64,
     };
@@ -132,12 +133,13 @@ pub(super) struct FrameReader<R> {
     bytes_max: usize,
     /// The parts of the incomplete frame that have been reported.
     parts: usize,
+    last_frame_bytes: usize,
 }
 
 impl<R: AsyncRead + Unpin> FrameReader<R> {
     /// Creates a reader for a stream whose preface has been consumed.
     pub(super) fn new(io: R) -> Self {
-        Self { io, buffer: BytesMut::new(), bytes_max: FRAME_BYTES_MAX, parts: 0 }
+        Self { io, buffer: BytesMut::new(), bytes_max: FRAME_BYTES_MAX, parts: 0, last_frame_bytes: 0 }
     }
 
     /// Applies the peer's handshake.
@@ -194,7 +196,13 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         }
     }
 
+    /// Returns the size of the last frame that was read.
+    pub(super) fn last_frame_bytes(&self) -> usize {
+        self.last_frame_bytes
+    }
+
     fn take_frame(&mut self, bytes: usize) -> Result<Frame, prost::DecodeError> {
+        self.last_frame_bytes = bytes;
         self.buffer.advance(LENGTH_BYTES);
         let encoded = self.buffer.split_to(bytes).freeze();
         if bytes > FRAME_BYTES_MAX {
@@ -245,6 +253,11 @@ impl<W: AsyncWrite + Unpin> FrameWriter<W> {
         Ok(())
     }
 
+    /// Returns the size of the frames that have not been written yet.
+    pub(super) fn buffered_bytes(&self) -> usize {
+        self.buffer.len()
+    }
+
     /// Writes the buffered frames. Cancel-safe: if the future is dropped, the next call writes the rest.
     ///
     /// # Errors
@@ -285,8 +298,8 @@ impl<W: AsyncWrite + Unpin> FrameWriter<W> {
         let Err(FrameError::Length { bytes }) = added else { return added };
         if frame.replies.len() > 1 {
             let replies = frame.replies.split_off(frame.replies.len() / 2);
-            let Frame { epoch, delay_ms, is_saturated, .. } = frame;
-            let rest = Frame { epoch, delay_ms, is_saturated, replies, ..Frame::default() };
+            let Frame { epoch, delay_ms, is_saturated, busy_ms, commit_ms, .. } = frame;
+            let rest = Frame { epoch, delay_ms, is_saturated, busy_ms, commit_ms, replies, ..Frame::default() };
             self.add_replies(frame)?;
             return self.add_replies(rest);
         }

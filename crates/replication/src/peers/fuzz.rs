@@ -186,6 +186,7 @@ fn random_frame(rng: &mut FuzzRng) -> Frame {
             supports_scripts: rng.one_in(2),
             supports_debts: rng.one_in(2),
             supports_leaving_runs: rng.one_in(2),
+            supports_marks: rng.one_in(2),
             run: rng.one_in(2).into(),
             uptime_ms: rng.one_in(2).into(),
         }),
@@ -198,9 +199,13 @@ fn random_frame(rng: &mut FuzzRng) -> Frame {
         receiver_clock_us: rng.number(),
         is_saturated: rng.one_in(2),
         delay_ms: rng.any() as u32,
+        held_us: rng.any() as u32,
+        commit_ms: rng.any() as u32,
+        busy_ms: rng.any() as u32,
         standing: rng.one_in(3).then(|| annulus_proto::v1::Standing {
             is_unfit: rng.one_in(2),
             unlinked: vec![rng.any() as u32],
+            marks: Some(annulus_proto::v1::Marks { peers: vec![rng.any() as u32], ..Default::default() }),
             ..Default::default()
         }),
         flushed: (0..rng.below(3)).map(|_| rng.number()).collect(),

@@ -82,14 +82,21 @@ impl PeerHealth {
     }
 
     /// Records that a request is being sent. `is_prompt` is true if the peer should reply quickly. Each call must be followed by
-    /// [`PeerHealth::record_response`] or [`PeerHealth::record_abandoned`], unless the stream closes.
-    pub(super) fn record_request(&self, is_prompt: bool) {
-        self.state.lock().0.record_request(is_prompt, self.started.elapsed());
+    /// [`PeerHealth::record_response`] or [`PeerHealth::record_abandoned`], unless the stream closes. Returns the current time, relative to
+    /// a fixed origin.
+    pub(super) fn record_request(&self, is_prompt: bool) -> Duration {
+        let mut state = self.state.lock();
+        let now = self.started.elapsed();
+        state.0.record_request(is_prompt, now);
+        now
     }
 
-    /// Records a reply.
-    pub(super) fn record_response(&self, is_prompt: bool) {
-        self.state.lock().0.record_response(is_prompt, self.started.elapsed());
+    /// Records a reply. Returns the current time, relative to the same origin.
+    pub(super) fn record_response(&self, is_prompt: bool) -> Duration {
+        let mut state = self.state.lock();
+        let now = self.started.elapsed();
+        state.0.record_response(is_prompt, now);
+        now
     }
 
     /// Records that a request could not be sent.

@@ -5,7 +5,7 @@
 //! that a silent peer is really down. `caller` detects requests whose sender no longer waits. `operations` describes each kind of request.
 //!
 //! `monitor` and `clocks` compare this node with its peers to find out whether it is sick, and `standings` ranks replicas accordingly.
-//! `load` finds out whether it is saturated.
+//! `load` finds out whether it is saturated. `marks` finds slow peers, from the `measurements` of each stream and this node's own `stalls`.
 
 mod caller;
 mod client;
@@ -17,11 +17,14 @@ mod fuzz;
 mod health;
 mod incoming;
 mod load;
+mod marks;
+mod measurements;
 mod monitor;
 mod operations;
 mod outage;
 mod pending;
 mod probe;
+mod stalls;
 mod standings;
 mod symptoms;
 mod write_budget;
@@ -37,6 +40,7 @@ pub use load::Clients;
 pub use monitor::Diagnosis;
 pub use pending::PeerResult;
 pub use probe::Outage;
+pub use stalls::StallMeter;
 
 use crate::net::{ChannelError, Connector};
 use crate::replica::{NodeId, Replica, ReplicaError};
@@ -49,7 +53,7 @@ use annulus_store::config::Limits;
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use dynamo::preference::MemberIndex;
-use dynamo::ranking::Ranking;
+use dynamo::ranking::{Marks, Ranking};
 use futures::future::join_all;
 use parking_lot::{Mutex, RwLock};
 use std::collections::BTreeMap;
@@ -88,6 +92,13 @@ pub struct Peers {
     own_standing: watch::Sender<Standing>,
     delay_ms: AtomicU32,
     is_saturated: AtomicBool,
+    /// This node's [pace](dynamo::slowness::Pace).
+    busy_ms: AtomicU32,
+    commit_ms: AtomicU32,
+    own_marks: Mutex<Marks>,
+    stalls: StallMeter,
+    /// Whether this node has sent or received a request in the current interval of the monitor.
+    has_traffic: AtomicBool,
     ranking: ArcSwap<Ranking>,
     /// Cancelled when this node starts to shut down.
     leaving: CancellationToken,
@@ -149,6 +160,7 @@ impl Peers {
         replica: Arc<Replica>,
         connector: Connector,
         limits: Arc<Limits>,
+        stalls: StallMeter,
         shutdown: CancellationToken,
     ) -> Arc<Self> {
         let ticker = Ticker::new();
@@ -167,6 +179,11 @@ impl Peers {
             own_standing: watch::Sender::default(),
             delay_ms: AtomicU32::new(0),
             is_saturated: AtomicBool::new(false),
+            busy_ms: AtomicU32::new(0),
+            commit_ms: AtomicU32::new(0),
+            own_marks: Mutex::default(),
+            stalls,
+            has_traffic: AtomicBool::new(false),
             ranking: ArcSwap::default(),
             leaving: CancellationToken::new(),
             shutdown,

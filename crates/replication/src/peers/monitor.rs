@@ -3,6 +3,7 @@
 use super::Peers;
 use super::health::SUSPECTED_AFTER;
 use super::load::{Clients, Load};
+use super::marks::Marker;
 use crate::ring_state::InstalledRing;
 use crate::storage::LatencySampler;
 use annulus_proto::v1::Symptom;
@@ -14,7 +15,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
 /// A slow node pings a peer that has been silent for this long, because each reply has the peer's delay.
@@ -49,13 +50,15 @@ pub struct Diagnosis {
     pub is_isolated: bool,
     /// The node should receive no clients.
     pub is_unready: bool,
+    /// The node is healthy, but most peers mark it as slow, and they can serve its sidecars.
+    pub is_slow_for_sidecars: bool,
 }
 
 impl Diagnosis {
     /// Whether sidecars should prefer other nodes.
     #[must_use]
     pub fn turns_sidecars_away(&self) -> bool {
-        self.is_dispensable || self.is_in_minority || self.is_unready
+        self.is_dispensable || self.is_in_minority || self.is_unready || self.is_slow_for_sidecars
     }
 }
 
@@ -63,6 +66,7 @@ impl Diagnosis {
 struct Monitor {
     fitness: Fitness,
     load: Load,
+    marker: Marker,
     commits: LatencySampler,
     reads: LatencySampler,
     /// The last round trip to the fastest peer.
@@ -83,16 +87,17 @@ impl Peers {
         **self.diagnosis.load()
     }
 
-    /// Updates the diagnosis and the [load](super::load) after each sample, until the future is dropped.
+    /// Updates the diagnosis, the [load](super::load) and the [marks](super::marks) after each sample, until the future is dropped.
     pub fn monitor(self: Arc<Self>, mut clients: Box<dyn Clients>) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let mut monitor = Monitor::default();
             let started = Instant::now();
             loop {
                 let due = self.ticker.next_tick(SAMPLE_INTERVAL, Instant::now());
-                sleep_until(due).await;
+                monitor.marker.watch_until(&self, due).await;
                 let lateness = due.elapsed();
-                monitor.sample(&self, lateness).await;
+                let commit = monitor.sample(&self, lateness).await;
+                monitor.marker.judge(&self, started.elapsed(), commit);
                 monitor.load.sample(&self, lateness, &mut *clients);
                 let Some(installed) = self.ring.load() else { continue };
                 let diagnosis = monitor.diagnose(&self, &installed, started.elapsed());
@@ -108,9 +113,7 @@ impl Peers {
     fn poll_reports(&self) -> BTreeMap<MemberIndex, Report> {
         let mut reports = BTreeMap::new();
         for peer in self.all().into_iter().filter(|peer| peer.is_up() && peer.hello().supports_ranking) {
-            if !peer.health.was_heard_within(REPORT_INTERVAL) {
-                peer.send_ping();
-            }
+            peer.ping_if_silent_for(REPORT_INTERVAL);
             let delay = match peer.delay_ms.load(Relaxed) {
                 u32::MAX => Duration::MAX,
                 delay_ms => Duration::from_millis(delay_ms.into()),
@@ -127,7 +130,8 @@ impl Peers {
 }
 
 impl Monitor {
-    async fn sample(&mut self, peers: &Arc<Peers>, lateness: Duration) {
+    /// Samples the delays. Returns the duration of the last commit in the interval, if there was one.
+    async fn sample(&mut self, peers: &Arc<Peers>, lateness: Duration) -> Option<Duration> {
         // A round trip during a stall of this node says nothing about the network.
         if lateness > DELAY_TOLERATED {
             self.ping = None;
@@ -138,9 +142,8 @@ impl Monitor {
         let reader = peers.replica.reader();
         let commits = self.commits.sample(committer.latency());
         let reads = self.reads.sample(reader.latency());
-        if !commits.last.is_zero() {
-            self.load.commit_time = commits.last;
-        }
+        let commit = Some(commits.last).filter(|time| !time.is_zero());
+        self.load.commit_time = commit.unwrap_or(self.load.commit_time);
         let delays = [
             // Commits are all alike, but most reads never reach the disk.
             Delay { time: commits.last.max(self.commits.stalled_for()), cause: Cause::Commits },
@@ -163,6 +166,7 @@ impl Monitor {
         peers
             .delay_ms
             .store(reported.map_or(0, |delay| delay.as_millis().try_into().unwrap_or(u32::MAX)), Relaxed);
+        commit
     }
 
     /// Pings some peers, but only if the network may be slow, so that an idle node sends no more messages.
@@ -227,6 +231,7 @@ impl Monitor {
             is_unready: has_failed_alone
                 || isolated_for >= UNREADY_AFTER
                 || (is_dispensable && unusable_for >= UNREADY_AFTER),
+            is_slow_for_sidecars: peers.is_slow_for_sidecars(installed),
         }
     }
 

@@ -32,6 +32,8 @@ pub type PeerResult = Result<reply::Result, PeerError>;
 pub(super) struct Pending {
     /// Whether a healthy peer replies quickly, because it does not have to wait for other nodes.
     pub(super) is_prompt: bool,
+    /// When it was queued, on the clock of the peer's failure detector.
+    pub(super) sent_at: Duration,
     /// Called once: with the reply, or with an error if the connection to the peer closes first.
     pub(super) on_reply: Box<dyn FnOnce(PeerResult) + Send>,
     pub(super) _reservation: Reservation,
@@ -234,7 +236,7 @@ mod tests {
             let _reservation = bytes.reserve(1, |free| free).unwrap();
             requests.push(
                 Request::default(),
-                Pending { is_prompt: true, on_reply: Box::new(drop), _reservation },
+                Pending { is_prompt: true, sent_at: Duration::ZERO, on_reply: Box::new(drop), _reservation },
                 9,
             )
         };

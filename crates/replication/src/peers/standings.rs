@@ -5,8 +5,9 @@ use crate::ring_state::InstalledRing;
 use annulus_proto::v1 as proto;
 use dynamo::fitness::Cause;
 use dynamo::preference::{MemberIndex, Members};
-use dynamo::ranking::{Ranking, Standing};
+use dynamo::ranking::{Marks, Ranking, Standing};
 use dynamo::ring::Member;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -41,14 +42,32 @@ impl Peers {
         ranking.first(list, |member| member == first || self.by_index(member).is_some_and(may_reply))
     }
 
-    /// Returns the best replica in `list` that is up, other than this node.
-    pub(crate) fn first_other_replica(&self, list: &[MemberIndex]) -> Option<MemberIndex> {
-        self.ranking.load().first(list, |member| self.by_index(member).is_some_and(|peer| peer.is_up()))
+    /// Returns the replica in `list` that a read queries first.
+    pub(crate) fn first_other_replica(
+        &self,
+        installed: &InstalledRing,
+        list: &[MemberIndex],
+    ) -> Option<MemberIndex> {
+        self.query_order(installed, list).into_iter().find(|&member| self.is_up(installed, member))
     }
 
     /// Returns all replicas in `list`, the best first, whether or not they are up.
     pub(crate) fn ranked(&self, list: &[MemberIndex]) -> Members {
         self.ranking.load().order(list)
+    }
+
+    /// Returns the other replicas in `list`, in the order in which a read queries them.
+    pub(crate) fn query_order(&self, installed: &InstalledRing, list: &[MemberIndex]) -> Members {
+        let ranking = self.ranking.load();
+        let mut order = ranking.order(list);
+        // The first replica may hold a lease. Any other can confirm its copy, so this node avoids its own slow links.
+        if let (Some(me), [_, others @ ..]) = (installed.me, &mut order[..])
+            && ranking.has_marked_peers()
+        {
+            others.sort_by_key(|&member| (ranking.penalty(list, member).sickness, ranking.marks(me, member)));
+        }
+        order.retain(|member| installed.me != Some(*member));
+        order
     }
 
     /// Whether this node reports that it cannot connect to some member.
@@ -58,10 +77,17 @@ impl Peers {
 
     /// Records what a peer has reported.
     pub(super) fn set_standing(&self, peer: &Peer, standing: proto::Standing) {
-        let previous = std::mem::replace(&mut *peer.standing.lock(), standing.clone());
+        let current = from_message(&standing);
+        let previous = from_message(&std::mem::replace(&mut *peer.standing.lock(), standing));
         // An idle stream would detect a failure only after many seconds. Until then, this node would seem to have the most links.
-        let newly_unlinked = &from_message(&standing).unlinked - &from_message(&previous).unlinked;
+        let newly_unlinked = &current.unlinked - &previous.unlinked;
         newly_unlinked.into_iter().filter_map(|member| self.by_index(member)).for_each(|peer| peer.send_ping());
+        // Most nodes must agree that a member is slow, including those that send it no requests.
+        let changed = &current.marks.peers ^ &previous.marks.peers;
+        let differing = &current.marks.peers ^ &self.own_marks.lock().peers;
+        for disputed in changed.intersection(&differing).filter_map(|&member| self.by_index(member)) {
+            disputed.measurements.lock().record_dispute();
+        }
         self.update_standings();
     }
 
@@ -97,16 +123,23 @@ impl Peers {
             is_slow_to_reply: matches!(unfit, Some(Cause::Cpu | Cause::Network | Cause::Reads)),
             is_storage_down,
             unlinked: unlinked.map(|peer| peer.index.0.into()).collect(),
+            marks: marks_to_message(&self.own_marks.lock()),
         }
     }
 
     fn rank(&self, own: &proto::Standing, peers: &[Arc<Peer>]) -> Ranking {
-        if peers.iter().any(|peer| peer.has_stream() && !peer.hello().supports_ranking) {
+        let hellos = Vec::from_iter(peers.iter().filter(|peer| peer.has_stream()).map(|peer| peer.hello()));
+        if !hellos.iter().all(|hello| hello.supports_ranking) {
             return Ranking::default();
         }
         let me = self.ring.with_current(|installed| installed.me).flatten();
         let of_peers = peers.iter().map(|peer| (peer.index, peer.current_standing()));
-        of_peers.chain(me.map(|me| (me, from_message(own)))).collect()
+        let standings = of_peers.chain(me.map(|me| (me, from_message(own))));
+        if hellos.iter().all(|hello| hello.supports_marks) {
+            return standings.collect();
+        }
+        // A node of an earlier release would choose other leaders than this one.
+        standings.map(|(member, standing)| (member, Standing { marks: Marks::default(), ..standing })).collect()
     }
 }
 
@@ -140,6 +173,26 @@ impl Peer {
 }
 
 fn from_message(standing: &proto::Standing) -> Standing {
-    let unlinked = standing.unlinked.iter().filter_map(|&index| u16::try_from(index).ok().map(MemberIndex));
-    Standing { is_unfit: standing.is_unfit, unlinked: unlinked.collect() }
+    let marks = standing.marks.as_ref().map(|marks| Marks {
+        peers: members(&marks.peers),
+        has_slow_commits: marks.has_slow_commits,
+        is_overloaded: marks.is_overloaded,
+    });
+    Standing {
+        is_unfit: standing.is_unfit,
+        unlinked: members(&standing.unlinked),
+        marks: marks.unwrap_or_default(),
+    }
+}
+
+fn members(indexes: &[u32]) -> BTreeSet<MemberIndex> {
+    indexes.iter().filter_map(|&index| u16::try_from(index).ok().map(MemberIndex)).collect()
+}
+
+fn marks_to_message(marks: &Marks) -> Option<proto::Marks> {
+    (*marks != Marks::default()).then(|| proto::Marks {
+        peers: marks.peers.iter().map(|member| member.0.into()).collect(),
+        has_slow_commits: marks.has_slow_commits,
+        is_overloaded: marks.is_overloaded,
+    })
 }

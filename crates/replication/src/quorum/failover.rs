@@ -6,6 +6,7 @@
 use super::{QuorumClient, preference_list};
 use annulus_store::RequestError;
 use dynamo::preference::MemberIndex;
+use dynamo::ranking::Penalty;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
@@ -70,15 +71,25 @@ impl QuorumClient {
         up.count() > list.len() / 2
     }
 
-    /// Whether a replica is down or has a higher penalty than the first, and the slot can do without it.
-    pub(crate) fn is_demoted(&self, replica: MemberIndex, slot: u16) -> bool {
-        let is_demoted = |installed: &_| {
+    /// Whether a replica is down or sicker than the first, and the slot can do without it. A replica that is only slow is not
+    /// demoted, because it finishes a request sooner than a second copy would.
+    fn is_demoted(&self, replica: MemberIndex, slot: u16) -> bool {
+        self.ranks_below_first(replica, slot, |penalty| penalty.sickness)
+    }
+
+    /// Like [`Self::is_demoted`], but also true for a slow replica. New requests go to another one.
+    pub(crate) fn has_lost_lead(&self, replica: MemberIndex, slot: u16) -> bool {
+        self.ranks_below_first(replica, slot, |penalty| penalty)
+    }
+
+    fn ranks_below_first<T: Ord>(&self, replica: MemberIndex, slot: u16, compared: fn(Penalty) -> T) -> bool {
+        let ranks_below = |installed: &_| {
             let list = preference_list(installed, slot);
             let first = self.peers.first_replica(installed, list).filter(|&first| first != replica)?;
             let ranking = self.peers.ranking();
-            let is_worse = ranking.penalty(list, replica) > ranking.penalty(list, first);
+            let is_worse = compared(ranking.penalty(list, replica)) > compared(ranking.penalty(list, first));
             Some((is_worse || !self.peers.is_up(installed, replica)) && self.has_majority_without(replica, slot))
         };
-        self.ring.with_current(is_demoted).flatten().unwrap_or(false)
+        self.ring.with_current(ranks_below).flatten().unwrap_or(false)
     }
 }

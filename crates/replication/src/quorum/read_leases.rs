@@ -121,7 +121,7 @@ impl QuorumClient {
             let list = &ring.partitions[**partition as usize].preference;
             let (read_quorum, _) = ring.quorums.for_list(list.len());
             self.is_lease_eligible(installed, list, read_quorum)
-                && self.peers.first_other_replica(list) == Some(grantor.index)
+                && self.peers.first_other_replica(installed, list) == Some(grantor.index)
         };
         let wanted = installed.partitions_shared_with(grantor.index).iter().filter(is_wanted);
         wanted

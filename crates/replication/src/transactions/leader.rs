@@ -8,6 +8,7 @@
 //! home slot. Until the leader knows that outcome, the intent is *in doubt*.
 
 use super::error::BallotError;
+use super::leaders::{is_me, leader_of};
 use super::placement::SlotPlacement;
 use super::replicas::PastRounds;
 use super::round::Shortening;
@@ -31,11 +32,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::time::{Instant, sleep};
 
 /// A leader skips the quorum read before a proposal only if it has heard from another replica within this time. A partitioned
 /// leader therefore fails in the read, before it proposes anything, and its clients know that nothing was written. Safety does not
 /// depend on this limit.
 const LAST_CONTACT_MAX: Duration = Duration::from_millis(200);
+/// Another leader's ballot counts as a preemption only if this node has used the slot within this time.
+const DUEL_INTERVAL_MAX: Duration = Duration::from_secs(2);
+/// A leader that was preempted takes over, completes the last proposal, reads its keys, and may propose its batch again.
+const ROUNDS_TO_FINISH: u32 = 4;
 
 /// The state that a leader retains between batches.
 #[derive(Default)]
@@ -49,6 +55,8 @@ pub(super) struct Leadership {
     /// The ring epoch at the last comparison of the slot's lists with those of the ballot.
     ring_epoch: u64,
     past_rounds: PastRounds,
+    /// When this node last started a batch or a takeover.
+    last_attempt: Option<Instant>,
 }
 
 /// This node acting as the leader of a slot. Dropping it ends the ballot, unless the ballot is [kept](Leader::keep_ballot).
@@ -61,6 +69,31 @@ pub(super) struct Leader<'a> {
 
 /// A leader's ballot after a quorum has accepted its intent. Dropping it ends the ballot.
 pub(super) struct Prepared(pub(super) Box<Proposer>);
+
+impl Leadership {
+    /// Returns how long to wait before a takeover, if a former leader has just preempted this node.
+    ///
+    /// A former leader needs a ballot of its own to learn the outcome of its last proposal. If it is slow, and the slot is busy, it
+    /// would be preempted every time, and its clients would get `UNCERTAIN`.
+    fn time_for_predecessor(
+        &self,
+        transactions: &Transactions,
+        slot: u16,
+    ) -> Result<Option<Duration>, BallotError> {
+        let quorum = &transactions.quorum;
+        let rival = self.past_rounds.highest_ballot.max(quorum.replica.acceptor.promised(slot)?).actor.node();
+        if rival == quorum.ring.node_id()
+            || self.last_attempt.is_none_or(|attempt| attempt.elapsed() > DUEL_INTERVAL_MAX)
+        {
+            return Ok(None);
+        }
+        // The senders of a sick leader do not wait for it, and resend their transactions.
+        let predecessor = quorum.peers.by_node_id(rival).filter(|peer| peer.is_up() && !peer.is_unfit());
+        let predecessor =
+            predecessor.filter(|_| leader_of(quorum, slot).is_ok_and(|leader| is_me(quorum, leader)));
+        Ok(predecessor.map(|peer| (peer.round_time() * ROUNDS_TO_FINISH).min(quorum.limits.replica_timeout)))
+    }
+}
 
 impl<'a> Leader<'a> {
     /// Continues the current ballot, or takes over with a higher ballot. Also *fences* the ballot `fence`, if given: afterwards, each
@@ -119,6 +152,10 @@ impl<'a> Leader<'a> {
         let replica = &transactions.quorum.replica;
         // Load the slot's Paxos state into the cache.
         replica.acceptor.prefetch_record(placement.slot).await;
+        if let Some(wait) = leadership.time_for_predecessor(transactions, placement.slot)? {
+            Box::pin(sleep(wait)).await;
+        }
+        leadership.last_attempt = Some(Instant::now());
         let mark = replica.committer().wait_for_rollbacks().await;
         let promised = replica.acceptor.promised(placement.slot)?;
         let ring_epoch = placement.installed.view.epoch();

@@ -281,11 +281,11 @@ impl Transactions {
         batch.requests.into_iter().for_each(|request| request.reply(Err(error.clone())));
     }
 
-    /// Whether this node has been demoted, and must leave the retry of a batch to the new leader instead of preempting it.
+    /// Whether this node has lost the lead, and must leave the retry of a batch to the new leader instead of preempting it.
     fn must_yield(&self, placement: &SlotPlacement, batch: &Batch) -> bool {
         batch.proposed.is_none()
             && (batch.preemptions > 0 || batch.requests.iter().any(|request| request.retries > 0))
-            && placement.installed.me.is_some_and(|me| self.quorum.is_demoted(me, placement.slot))
+            && placement.installed.me.is_some_and(|me| self.quorum.has_lost_lead(me, placement.slot))
     }
 
     /// Waits until a batch whose ballot ended with `error` may retry. If it must not retry, returns the error for its clients.

@@ -8,7 +8,7 @@
 
 use super::{TIMEOUT, TestNode, is_stored, object};
 use annulus_proto::v1::{
-    Failure, Found, Frame, Hello, Reply, Request, StaleEpoch, Stored, found, reply, request::Operation,
+    Failure, Found, Frame, Hello, Reply, Request, StaleEpoch, Standing, Stored, found, reply, request::Operation,
 };
 use annulus_redis::broker::events::KeyEvent;
 use annulus_redis::broker::{Mailbox, Subscription};
@@ -37,15 +37,20 @@ pub(super) type Responder = Arc<dyn Fn(Request, u128) -> BoxFuture<'static, repl
 
 /// Returns a connector that starts a mock peer for each connection. A peer's number is the port in its address.
 pub(super) fn mock_peers(hello: Hello, responder: Responder) -> Connector {
+    mock_peers_with_standing(hello, Standing::default(), responder)
+}
+
+/// Like [`mock_peers`], for peers that report this standing.
+pub(super) fn mock_peers_with_standing(hello: Hello, standing: Standing, responder: Responder) -> Connector {
     Arc::new(move |address: String| {
         let (node_end, peer_end) = tokio::io::duplex(1 << 16);
         let peer: u128 = address.rsplit(':').next().unwrap().parse().unwrap();
-        tokio::spawn(run_mock_peer(peer_end, peer, hello.clone(), responder.clone()));
+        tokio::spawn(run_mock_peer(peer_end, peer, hello.clone(), standing.clone(), responder.clone()));
         Box::pin(async { Ok(BoxedIo::new(node_end)) })
     })
 }
 
-async fn run_mock_peer(io: DuplexStream, peer: u128, hello: Hello, responder: Responder) {
+async fn run_mock_peer(io: DuplexStream, peer: u128, hello: Hello, standing: Standing, responder: Responder) {
     let (mut reader, mut writer) = split(io);
     let (frames, mut outgoing) = mpsc::unbounded_channel::<Frame>();
     tokio::spawn(async move {
@@ -71,7 +76,7 @@ async fn run_mock_peer(io: DuplexStream, peer: u128, hello: Hello, responder: Re
         supports_keyspace_events: true,
         ..hello
     };
-    let _ = frames.send(Frame { hello: Some(hello), ..Frame::default() });
+    let _ = frames.send(Frame { hello: Some(hello), standing: Some(standing), ..Frame::default() });
     // Skip the 8-byte preface of the stream.
     let _ = reader.read_u64().await;
     while let Ok(length) = reader.read_u32().await {

@@ -16,6 +16,7 @@ use annulus_proto::v1::{
     Found, GrantLease, Hello, ReadLease, Request, RevokeLeases, StatusRequest, Stored, reply, request::Operation,
 };
 use annulus_redis::store::{Causality, CommandStore, Consistency, KeyValue, Write};
+use annulus_replication::peers::StallMeter;
 use annulus_replication::storage::{ActorIds, Committer, Engine};
 use annulus_replication::timing::READ_LEASE_TERM;
 use bytes::Bytes;
@@ -59,6 +60,7 @@ async fn start_replica(hello: Hello, responder: Responder) -> TestNode {
             overlays,
             actor_ids,
             wall: Arc::new(|| Duration::from_millis(super::NOW_MS)),
+            stalls: StallMeter::default(),
             tls: None,
         }
     };

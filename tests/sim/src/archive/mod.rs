@@ -18,6 +18,7 @@ use annulus_node::config::Limits;
 use annulus_node::guest::Guest;
 use annulus_node::node::{self, Resources};
 use annulus_redis::database::Database;
+use annulus_replication::peers::StallMeter;
 use annulus_replication::storage::{ActorIds, Committer, MemoryEngine};
 use anyhow::{Context, Result, anyhow};
 use check::{ACCOUNT, Checker, Fact};
@@ -184,6 +185,7 @@ async fn join(shared: &Arc<Shared>, skew_ms: &Arc<AtomicI64>) -> Result<Guest> {
                 Duration::from_millis(clock.true_wall_ms().saturating_add_signed(skew_ms.load(Relaxed)))
             }),
             engine,
+            stalls: StallMeter::default(),
             tls: None,
         };
         match Guest::join_with(&nodes, sockets::connector(shared, CLIENTS), resources, limits).await {

@@ -120,7 +120,7 @@ impl Group<'_> {
             None if key_read.accepts_lease => None,
             None => return None,
         };
-        let replicas = quorum.peers.ranked(&self.installed.placement(token).preference);
+        let replicas = quorum.peers.query_order(&self.installed, &self.installed.placement(token).preference);
         let peers = needed - 1;
         let queries: SmallVec<[usize; 2]> =
             replicas.into_iter().filter_map(|member| self.query_for(member)).take(peers).collect();

@@ -30,7 +30,8 @@ impl Coordinator {
         {
             return true;
         }
-        let grantor = self.quorum.peers.first_other_replica(&installed.placement(key_read.token).preference);
+        let grantor =
+            self.quorum.peers.first_other_replica(installed, &installed.placement(key_read.token).preference);
         if let Some(grantor) = grantor.and_then(|member| self.quorum.peers.by_index(member)) {
             self.quorum.record_lease_miss(&grantor);
         }

@@ -42,8 +42,7 @@ impl QuorumRead {
             started.map_or(Duration::ZERO, |started| (now - started).min(quorum.limits.replica_timeout / 2));
         let KeyRead { token, needed, accepts_lease, nearby, .. } = key_read;
         let list = &installed.placement(token).preference;
-        let mut order = quorum.peers.ranked(list);
-        order.retain(|member| installed.me != Some(*member));
+        let mut order = quorum.peers.query_order(&installed, list);
         order.sort_by_key(|&member| nearby != Some(member));
         let plan = Plan { list, order, needed, wanted: key_read.wanted.clone(), accepts_lease };
         let (local, local_copy) = key_read.read_local_copy(quorum, &installed);
