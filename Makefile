@@ -30,7 +30,7 @@ endif
 
 # The wrapper's path keeps the artifacts of different checkouts apart. The following targets compile without it. Cargo relies on
 # modification times, so they touch the sources if another checkout ran one of them last.
-try demo test-all docs bench profile repair-figure release push release-check arm64 macos-check dockerfile-check: own-artifacts
+try demo test-all docs bench slow profile repair-figure release push release-check arm64 macos-check dockerfile-check: own-artifacts
 .PHONY: own-artifacts
 own-artifacts:
 	@mkdir -p '$(CARGO_TARGET_DIR)'
@@ -308,6 +308,15 @@ sick: ## Measure the harm of nodes with a faulty network, disk, CPU or clock: ON
 	$(FAULT_TOOLS) cc=gcc
 	$(BUILD) -q --bin annulus-node --bin annulus-faults
 	'$(CARGO_TARGET_DIR)/debug/annulus-faults' sick $(SICK_FLAGS) $(ONLY)
+
+# Flags for `make slow`: see tests/faults/README.md.
+SLOW_FLAGS ?=
+
+.PHONY: slow
+slow: ## Measure how a slightly slow node or link delays the other nodes' clients, with the release build: ONLY="throttle 3/sidecar"
+	$(FAULT_TOOLS) cc=gcc
+	$(BUILD) -q --release --bin annulus-node --bin annulus-faults
+	'$(CARGO_TARGET_DIR)/release/annulus-faults' slow $(SLOW_FLAGS) $(ONLY)
 
 # With four rings at once, two CPUs sustain only half the rate of writes. `unit-system` and `unit-long` have short outages of the other two.
 .PHONY: outage

@@ -28,10 +28,10 @@ const (
 const writeLifetime = 6 * time.Second
 
 // requiredFaults are injected even in the shortest run. scale is listed twice, so that the ring both grows and shrinks.
-var requiredFaults = append([]fault{pause, pause, pause, pause, longPause, kill, restart, partition, scale, scale}, sickFaults...)
+var requiredFaults = slices.Concat([]fault{pause, pause, pause, pause, longPause, kill, restart, partition, scale, scale}, sickFaults, slowFaults)
 
 // randomFaults is the pool from which further faults are drawn, after requiredFaults. Scaling is rare, because it takes the longest.
-var randomFaults = slices.Concat(slices.Repeat([]fault{pause, pause, pause, kill, partition}, 3), []fault{longPause, restart, scale}, sickFaults)
+var randomFaults = slices.Concat(slices.Repeat([]fault{pause, pause, pause, kill, partition}, 3), []fault{longPause, restart, scale}, sickFaults, slowFaults)
 
 // event is an entry of the fault timeline.
 type event struct {
@@ -57,6 +57,10 @@ func inject(ctx context.Context, f fault, s system, node int, now func() time.Du
 	r := s.(*ring)
 	if slices.Contains(sickFaults, f) {
 		details, err := injectSickness(ctx, f, r, node)
+		return description + details, err
+	}
+	if slices.Contains(slowFaults, f) {
+		details, err := injectSlowness(ctx, f, r, node)
 		return description + details, err
 	}
 	switch f {

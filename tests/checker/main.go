@@ -47,6 +47,7 @@ func parseFlags(arguments []string) (options, error) {
 	flags := flag.NewFlagSet("checker", flag.ExitOnError)
 	node := flags.String("node", "annulus-node", "path of the annulus-node binary")
 	shim := flags.String("shim", "", "path of the library built from tests/faults/shim.c; run.sh sets it")
+	delay := flags.String("delay", "", "path of the program built from tests/faults/delay.c; run.sh sets it")
 	directory := flags.String("out", os.TempDir(), "parent directory for the data, logs and findings of each run")
 	minutes := flags.Float64("minutes", 0, "minimum duration of the scenario annulus; with 0, the default faults omit slow-read")
 	rate := flags.Float64("rate", 200, "operations per second of all clients together")
@@ -92,7 +93,7 @@ func parseFlags(arguments []string) (options, error) {
 		// The actual test.
 		{
 			name: "annulus", workloads: chosenWorkloads, faults: faults,
-			system:   &ring{program: *node, nodes: ringSize, threads: *threads, shim: *shim, hasSmallMemory: slices.Contains(faults, slowRead)},
+			system:   &ring{program: *node, nodes: ringSize, threads: *threads, shim: *shim, delayProgram: *delay, hasSmallMemory: slices.Contains(faults, slowRead)},
 			duration: time.Duration(*minutes * float64(time.Minute)), rate: *rate, checker: lenient, consistency: *consistency,
 		},
 		{

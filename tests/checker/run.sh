@@ -15,4 +15,5 @@ command -v go >/dev/null || {
 "$script_dir/../setup/packages.sh" redis-server=redis-server iptables-restore=iptables ip=iproute2 cc=gcc
 go build -C "$script_dir" -buildvcs=false -o "$cache/checker" .
 cc -O2 -Wall -Wextra -Werror -shared -fPIC "$script_dir/../faults/shim.c" -o "$cache/shim.so"
-exec "$cache/checker" -shim "$cache/shim.so" -out "$cache/runs" "$@"
+cc -O2 -Wall -Wextra -Werror "$script_dir/../faults/delay.c" -o "$cache/delay"
+exec "$cache/checker" -shim "$cache/shim.so" -delay "$cache/delay" -out "$cache/runs" "$@"

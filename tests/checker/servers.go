@@ -89,7 +89,9 @@ type ring struct {
 	threads   int // Runtime threads of each node, at least one.
 	status    ringStatus
 	// shim is the path of the library that injects the faults of sick nodes. It may be empty.
-	shim            string
+	shim string
+	// delayProgram is the path of the program that delays packets. It may be empty.
+	delayProgram    string
 	hasSmallMemory  bool
 	coldKeysWritten int
 }

@@ -43,7 +43,7 @@ const (
 func injectSickness(ctx context.Context, f fault, r *ring, node int) (string, error) {
 	duration := randomDuration(2500*time.Millisecond, 5*time.Second)
 	if f == stutter {
-		return "", stutterProcess(ctx, r.pid(node), duration)
+		return "", stutterProcess(ctx, r.pid(node), 500*time.Millisecond, duration)
 	}
 	control, err := os.OpenFile(filepath.Join(r.directory, fmt.Sprintf("node-%d.faults", node)), os.O_WRONLY, 0)
 	if err != nil {
@@ -54,10 +54,10 @@ func injectSickness(ctx context.Context, f fault, r *ring, node int) (string, er
 	case noConnect:
 		return "", applyRules(ctx, fmt.Sprintf("-A INPUT -p tcp -s 127.0.1.%d -j REJECT --reject-with tcp-reset\n", node), duration)
 	case cutLink:
-		peer := (node + 1 + rand.IntN(r.size()-1)) % r.size()
-		return fmt.Sprintf(" to node-%d", peer), applyRules(ctx, dropRules(node, peer)+dropRules(peer, node), duration)
+		peer := randomPeer(r, node)
+		return fmt.Sprintf(" to node-%d", peer), applyRules(ctx, linkRules(node, peer, "-j DROP"), duration)
 	case slowSync:
-		delay := pick([]int64{100, 1000, hang})
+		delay := pick([]int64{30, 100, 1000, hang})
 		return fmt.Sprintf(" by %d ms", min(delay, duration.Milliseconds())), setField(ctx, control, syncDelayMs, delay, duration)
 	case slowRead:
 		if err := r.writeColdKeys(ctx); err != nil {
@@ -75,11 +75,11 @@ func injectSickness(ctx context.Context, f fault, r *ring, node int) (string, er
 	return fmt.Sprintf(" by %d s", offset), setField(ctx, control, clockOffsetSeconds, offset, duration)
 }
 
-// stutterProcess lets a process run for only 50 ms of every 550.
-func stutterProcess(ctx context.Context, pid int, duration time.Duration) (err error) {
+// stutterProcess stops a process repeatedly for stopTime, and lets it run for 50 ms in between.
+func stutterProcess(ctx context.Context, pid int, stopTime, duration time.Duration) (err error) {
 	for end := time.Now().Add(duration); err == nil && time.Now().Before(end) && sleep(ctx, 50*time.Millisecond); {
 		err = suspend(pid, func() error {
-			sleep(ctx, 500*time.Millisecond)
+			sleep(ctx, stopTime)
 			return nil
 		})
 	}
@@ -94,12 +94,6 @@ func setField(ctx context.Context, control *os.File, field, value int64, duratio
 	sleep(ctx, duration)
 	_, err := control.WriteAt(make([]byte, 8), field)
 	return err
-}
-
-// dropRules returns iptables rules that drop all packets of the connections that one node opens to another.
-func dropRules(client, server int) string {
-	return fmt.Sprintf("-A INPUT -p tcp -s 127.0.1.%[1]d --dport %[2]d -j DROP\n-A INPUT -p tcp -d 127.0.1.%[1]d --sport %[2]d -j DROP\n",
-		client, peerPort+server)
 }
 
 // applyRules installs iptables rules for the given duration.

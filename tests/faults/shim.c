@@ -57,7 +57,9 @@ __attribute__((constructor)) static void map_control_file(int count, char **argu
 // Returns -1 if the call must fail. Rereads the delay while it waits, so that a test can end a hang.
 static int delay_or_fail(_Atomic int64_t *delay_ms) {
   if (*delay_ms != 0) control->affected_calls++;
-  for (int64_t waited_ms = 0; waited_ms < *delay_ms; waited_ms += POLL_INTERVAL_MS) usleep(POLL_INTERVAL_MS * 1000);
+  for (int64_t waited_ms = 0, left_ms; (left_ms = *delay_ms - waited_ms) > 0; waited_ms += POLL_INTERVAL_MS) {
+    usleep((left_ms < POLL_INTERVAL_MS ? left_ms : POLL_INTERVAL_MS) * 1000);
+  }
   if (*delay_ms >= 0) return 0;
   errno = EIO;
   return -1;

@@ -9,9 +9,12 @@ mod cluster;
 mod load;
 mod mixed;
 mod process;
+mod rows;
 mod sandbox;
 mod scenarios;
+mod shimmed_ring;
 mod sick;
+mod slow;
 
 use anyhow::{Context, bail, ensure};
 use clap::Parser;
@@ -55,6 +58,8 @@ struct Arguments {
 enum Suite {
     /// Measure the harm of nodes that keep running with a faulty network, disk, CPU or clock.
     Sick(sick::Arguments),
+    /// Measure how much a slightly slow node or link delays the clients of the other nodes.
+    Slow(slow::Arguments),
 }
 
 fn main() -> ExitCode {
@@ -69,8 +74,10 @@ fn main() -> ExitCode {
 }
 
 fn run_all(arguments: Arguments) -> anyhow::Result<()> {
-    if let Some(Suite::Sick(arguments)) = &arguments.suite {
-        return sick::run(arguments);
+    match &arguments.suite {
+        Some(Suite::Sick(arguments)) => return sick::run(arguments),
+        Some(Suite::Slow(arguments)) => return slow::run(arguments),
+        None => {}
     }
     if let Some(file) = &arguments.append {
         // A control experiment without a node. It shows whether the test setup itself loses synced data in a power failure.

@@ -17,6 +17,7 @@ pub mod freshness;
 pub mod history;
 pub mod host;
 pub mod links;
+pub mod marks;
 pub mod metadata_size;
 pub mod nemesis;
 pub mod network;

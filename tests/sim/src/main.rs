@@ -1,6 +1,7 @@
 //! The command line of `annulus-sim`, the deterministic cluster simulator. A seed determines the requests and faults of a run. Each
 //! seed runs in its own process, so that no state carries over between runs.
 
+use annulus_sim::marks::MarkCounts;
 use annulus_sim::scenario::Scenario;
 use annulus_sim::scripted::ScriptedScenario;
 use annulus_sim::world::{self, Outcome};
@@ -8,6 +9,7 @@ use clap::{Parser, Subcommand};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use std::path::{Path, PathBuf};
+use tracing_subscriber::Layer;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
@@ -112,16 +114,11 @@ fn main() {
 
 /// Runs a seed, and prints a one-line summary followed by any *findings*: the violations that the checkers have detected.
 fn run_one(seed: u64, scripted: Option<ScriptedScenario>, verbose: bool) -> anyhow::Result<()> {
-    if let Ok(filter) = std::env::var("RUST_LOG") {
-        tracing_subscriber::fmt()
-            .with_max_level(tracing_subscriber::filter::LevelFilter::TRACE)
-            .with_writer(std::io::stderr)
-            .with_ansi(false)
-            .without_time()
-            .finish()
-            .with(annulus_node::log_filter::parse(&filter)?)
-            .init();
-    }
+    let filter =
+        std::env::var("RUST_LOG").ok().map(|filter| annulus_node::log_filter::parse(&filter)).transpose()?;
+    let log = tracing_subscriber::fmt::layer().with_writer(std::io::stderr).with_ansi(false).without_time();
+    let marks = MarkCounts::default();
+    tracing_subscriber::registry().with(marks.layer()).with(log.with_filter(filter.unwrap_or_default())).init();
     // `mad_turmoil` replaces the operating system's random numbers and clocks with simulated ones.
     mad_turmoil::rand::set_rng(StdRng::seed_from_u64(seed));
     // Use a new thread: each thread draws the random keys for its `HashMap`s once, and they must come from the seeded generator.
@@ -130,17 +127,18 @@ fn run_one(seed: u64, scripted: Option<ScriptedScenario>, verbose: bool) -> anyh
         world::run(scripted.map_or_else(|| Scenario::from_seed(seed), |scripted| scripted.scenario(seed)), verbose)
     })?;
     let outcome = thread.join().map_err(|_| anyhow::anyhow!("seed {seed}: the run panicked"))?;
-    print_summary(seed, &outcome);
+    print_summary(seed, &outcome, &marks);
     if !outcome.findings.is_empty() {
         std::process::exit(1);
     }
     Ok(())
 }
 
-fn print_summary(seed: u64, outcome: &Outcome) {
+fn print_summary(seed: u64, outcome: &Outcome, marks: &MarkCounts) {
+    let (marked, unmarked) = marks.get();
     let faults: u32 = outcome.faults.values().sum();
     println!(
-        "seed={seed} trace={:016x} events={} simulated_ms={} operations={} acknowledged={} reads={} transactions={} written={} epochs={} faults={faults} findings={}",
+        "seed={seed} trace={:016x} events={} simulated_ms={} operations={} acknowledged={} reads={} transactions={} written={} epochs={} faults={faults} marked={marked} unmarked={unmarked} findings={}",
         outcome.trace,
         outcome.events,
         outcome.simulated.as_millis(),

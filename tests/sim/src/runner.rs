@@ -53,9 +53,20 @@ pub fn run_seeds(
         totals.seeds,
         totals.seeds as f64 / elapsed.max(0.01),
         totals.sum("simulated_ms") as f64 / 1000.0,
-        ["operations", "acknowledged", "reads", "transactions", "written", "epochs", "faults", "events"]
-            .map(|name| format!("{} {name}", totals.sum(name)))
-            .join(", ")
+        [
+            "operations",
+            "acknowledged",
+            "reads",
+            "transactions",
+            "written",
+            "epochs",
+            "faults",
+            "marked",
+            "unmarked",
+            "events"
+        ]
+        .map(|name| format!("{} {name}", totals.sum(name)))
+        .join(", ")
     );
     anyhow::ensure!(!stop.load(Ordering::Relaxed), "a run could not be executed");
     anyhow::ensure!(

@@ -168,10 +168,12 @@ pub enum Fault {
     Stutter,
     /// One system clock is far ahead or behind for a while, which must have no effect.
     ClockStep,
+    /// The messages between a node and all its peers, or one of them, take slightly longer. The nodes set marks.
+    SlowLinks,
 }
 
-/// The faults of a sick node, which keeps running.
-pub const SICKNESS: [Fault; 7] = [
+/// The faults of a sick or slow node, which keeps running.
+pub const SICKNESS: [Fault; 8] = [
     Fault::NoConnect,
     Fault::CutLink,
     Fault::SlowCommits,
@@ -179,6 +181,7 @@ pub const SICKNESS: [Fault; 7] = [
     Fault::StorageErrors,
     Fault::Stutter,
     Fault::ClockStep,
+    Fault::SlowLinks,
 ];
 
 const ALL_FAULTS: [(Fault, u32); 20] = [
@@ -382,9 +385,9 @@ impl Scenario {
         // Skewed clocks could form a wrong majority.
         self.faults.retain(|(fault, _)| *fault != Fault::ClockSkew);
         let weight = self.faults.iter().map(|(_, weight)| weight).sum::<u32>() / 8 + 1;
-        // Steps are often not possible, so they are tried more often.
-        self.faults
-            .extend(SICKNESS.map(|fault| (fault, if fault == Fault::ClockStep { 4 * weight } else { weight })));
+        // Steps are often not possible, and slow links often end before they are marked, so both are tried more often.
+        let is_frequent = |fault| matches!(fault, Fault::ClockStep | Fault::SlowLinks);
+        self.faults.extend(SICKNESS.map(|fault| (fault, if is_frequent(fault) { 4 * weight } else { weight })));
         // A node that ignores its system clock relies on its monotonic clock to order plain writes.
         self.clock_rates = [ClockRate::EXACT; NODES_MAX];
         self.chaos_duration += Duration::from_secs(4);

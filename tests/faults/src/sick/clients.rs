@@ -1,7 +1,7 @@
 //! Closed-loop clients that each send one kind of command, never retry, and know which values their keys may have.
 
-use super::ring::{SIDECAR_ADDRESS, address};
 use crate::load::connect;
+use crate::shimmed_ring::{SIDECAR_ADDRESS, address};
 use redis::aio::MultiplexedConnection;
 use redis::{Pipeline, RedisError, RedisResult, pipe};
 use std::time::Duration;

@@ -2,8 +2,8 @@
 //!
 //! The probe uses every pair of nodes, including the faulty ones.
 
-use super::ring::address;
 use crate::load::connect;
+use crate::shimmed_ring::address;
 use anyhow::Context;
 use futures::future::try_join_all;
 use redis::aio::MultiplexedConnection;

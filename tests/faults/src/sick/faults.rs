@@ -1,6 +1,6 @@
 //! The faults, and the symptoms that a node must report for each.
 
-use super::ring::{Control, Ring};
+use crate::shimmed_ring::{Control, Ring};
 use nix::sys::signal::Signal;
 use std::ops::Range;
 use std::time::Duration;

@@ -5,11 +5,10 @@
 mod clients;
 mod clock_probe;
 mod faults;
-mod ring;
 mod row;
 mod symptoms;
 
-use crate::sandbox;
+use crate::{rows, sandbox};
 use anyhow::{Context, ensure};
 use faults::FAULTS;
 use futures::{StreamExt, TryStreamExt};
@@ -69,8 +68,7 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
         rows.iter().for_each(|row| println!("{}", row.name()));
         return Ok(());
     }
-    let program = arguments.node.clone().unwrap_or(std::env::current_exe()?.with_file_name("annulus-node"));
-    let program = program.canonicalize().with_context(|| format!("{} is missing", program.display()))?;
+    let program = rows::node_program(arguments.node.as_deref())?;
     println!("{}", row::HEADER);
     // An overloaded ring would starve the nodes of other rows.
     let (exclusive, concurrent): (Vec<_>, Vec<_>) = rows.into_iter().partition(Row::is_overloaded);
@@ -84,20 +82,9 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Runs a row. If it fails, keeps its logs and returns its name.
+/// Runs a row. If it fails, returns its name.
 async fn run_in_child(name: String, program: &Path) -> anyhow::Result<Option<String>> {
-    let directory = tempfile::Builder::new().prefix("annulus-sick-").tempdir()?;
-    let mut command = tokio::process::Command::new(std::env::current_exe()?);
-    command.args(std::env::args_os().skip(1)).args(["--row", &name]);
-    let mut child = command.env("ANNULUS_NODE", program).current_dir(&directory).kill_on_drop(true).spawn()?;
-    match tokio::time::timeout(ROW_TIMEOUT, child.wait()).await {
-        Ok(Ok(status)) if status.success() => return Ok(None),
-        Ok(_) => {}
-        Err(_) => child.kill().await?,
-    }
-    for entry in std::fs::read_dir(&directory)?.flatten().filter(|entry| entry.path().is_dir()) {
-        std::fs::remove_dir_all(entry.path())?;
-    }
-    eprintln!("{name} failed; its logs are in {}", directory.keep().display());
-    Ok(Some(name))
+    let output = rows::run_in_child(&name, program, ROW_TIMEOUT).await?;
+    print!("{}", output.text);
+    Ok((!output.has_succeeded).then_some(name))
 }

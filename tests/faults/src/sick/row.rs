@@ -4,8 +4,8 @@ use super::Arguments;
 use super::clients::{self, Client, Kind, Request, Route, Shape};
 use super::clock_probe::ClockProbe;
 use super::faults::Fault;
-use super::ring::{Control, Ring};
 use super::symptoms::{self, EXITED, Symptoms};
+use crate::shimmed_ring::{Control, Ring};
 use annulus_tests::ring::check_logs;
 use anyhow::{Context, ensure};
 use futures::future::{OptionFuture, join_all, try_join_all};
@@ -58,7 +58,7 @@ impl Row {
 
     /// Runs the row and prints it. Fails with a list of the requirements that were not met.
     pub async fn run(&self, arguments: &Arguments) -> anyhow::Result<()> {
-        let ring = Ring::start(self.nodes, self.reads_from_files()).await?;
+        let ring = Ring::start(self.nodes, self.nodes, self.reads_from_files()).await?;
         let shape = Shape {
             nodes: self.nodes,
             healthy_nodes: self.faulty().start,

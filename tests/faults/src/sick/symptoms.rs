@@ -1,6 +1,6 @@
 //! Watches what a node reports about itself in `/metrics` and `/readyz`.
 
-use super::ring::HTTP_PORT;
+use crate::shimmed_ring::HTTP_PORT;
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::time::Duration;

@@ -2,7 +2,7 @@
 
 use super::{HOUR_MS, Nemesis, Recovery};
 use crate::disk::{Disk, DiskFault};
-use crate::links::{Effect, FaultId};
+use crate::links::{Effect, FaultId, OPERATOR, hosts_below};
 use crate::scenario::{Fault, pick};
 use crate::{host, trace};
 use rand::RngExt;
@@ -13,13 +13,17 @@ use std::time::Duration;
 pub(super) const STUTTER_FROZEN: Duration = Duration::from_millis(500);
 const STUTTER_RUNNING: Duration = Duration::from_millis(50);
 /// The last delay is a hang, which lasts until the fault ends.
-const COMMIT_DELAYS: [Duration; 3] = [Duration::from_millis(100), Duration::from_secs(1), Duration::MAX];
+const COMMIT_DELAYS: [Duration; 4] =
+    [Duration::from_millis(30), Duration::from_millis(100), Duration::from_secs(1), Duration::MAX];
+/// How much longer than any other message a message on a slow link takes.
+const SLOW_LINK_DELAY: Duration = Duration::from_millis(20);
 const CLOCK_STEPS_MS: [i64; 3] = [300_000, HOUR_MS, 24 * HOUR_MS];
 
 /// An active fault of a sick node.
 pub(super) enum Sickness {
     NoConnect(usize),
-    CutLink,
+    /// A link is cut, or links are slow.
+    Links,
     Disk(Arc<Disk>),
     /// The node is frozen while `toggles_left` is even.
     Stutter {
@@ -51,7 +55,14 @@ impl Nemesis {
                 // A stream that has lost a packet stays broken, which would overlap with the next fault.
                 let effect = if self.shared.scenario.one_fault_at_a_time { Effect::Hold } else { Effect::Cut };
                 self.affect_between(id, effect, &[node], &[peer]);
-                return Some((Sickness::CutLink, format!("{name} ({})", host::name(peer))));
+                return Some((Sickness::Links, format!("{name} ({})", host::name(peer))));
+            }
+            Fault::SlowLinks => {
+                let peers =
+                    if node == peer || self.rng.random_bool(0.5) { hosts_below(OPERATOR) } else { vec![peer] };
+                let latency = self.shared.scenario.latency_max + SLOW_LINK_DELAY;
+                self.affect_between(id, Effect::Delay(latency), &[node], &peers);
+                return Some((Sickness::Links, format!("{name} to {peers:?}")));
             }
             Fault::Stutter => {
                 self.paused.insert(node).then_some(())?;
@@ -76,7 +87,7 @@ impl Nemesis {
     pub(super) fn advance_sickness(&mut self, id: FaultId, sickness: Sickness) -> bool {
         match sickness {
             Sickness::NoConnect(node) => self.shared.network.lock().allow_connecting(node),
-            Sickness::CutLink => {}
+            Sickness::Links => {}
             Sickness::Disk(disk) => disk.set_fault(None),
             Sickness::ClockStep(node) => self.shared.clock_steps.lock().correct(node),
             Sickness::Stutter { node, toggles_left } if toggles_left == 0 || self.has_healed => {
