@@ -380,7 +380,9 @@ impl ReadQuorum {
     #[must_use]
     pub fn progress(&self) -> Progress {
         let may_succeed = |member: &&MemberIndex| self.responded.contains(member) || !self.failed.contains(member);
-        let possible = self.list.members.iter().filter(may_succeed).count();
+        let members = &self.list.members;
+        let possible =
+            if self.failed.is_empty() { members.len() } else { members.iter().filter(may_succeed).count() };
         self.list.progress(/* list_index */ 0, self.responded.len(), possible)
     }
 

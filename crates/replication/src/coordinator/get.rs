@@ -126,13 +126,19 @@ impl Coordinator {
         started: Option<Instant>,
     ) -> Result<ReadOutcome, AttemptError> {
         self.quorum.replica.clock.wall.settled().await;
+        // A key has the same token in every ring.
+        let token =
+            self.quorum.ring.with_current(|installed| installed.view.token(key)).ok_or(RequestError::NoRing)?;
         let mut read_permit = None;
         if self.uses_local_copies(options) {
-            self.quorum.replica.data.prefetch([key]).await;
-            read_permit = self.quorum.replica.wait_until_readable(key).await.ok();
+            let replica = &self.quorum.replica;
+            if replica.data.needs_prefetch(token, key) {
+                replica.data.prefetch([key]).await;
+            }
+            read_permit = replica.wait_until_readable(token, key).await.ok();
         }
         let installed = self.quorum.installed()?;
-        let mut key_read = self.key_read(&installed, (installed.view.token(key), key), options, read_permit);
+        let mut key_read = self.key_read(&installed, (token, key), options, read_permit);
         if let Some(object) = self.read_locally(&installed, &key_read) {
             return Ok(ReadOutcome::Object(object.into()));
         }

@@ -22,8 +22,9 @@ use annulus_store::{Causality, Consistency, Write};
 use bytes::Bytes;
 use dynamo::object::{Context, Payload};
 use dynamo::timestamping::TimestampMode;
-use dynamo::token::{Token, slot};
+use dynamo::token::Token;
 use futures::future::BoxFuture;
+use smallvec::SmallVec;
 use std::pin::pin;
 use std::sync::Arc;
 
@@ -77,11 +78,16 @@ impl Coordinator {
     }
 
     async fn read_for_peer(&self, installed: &InstalledRing, read: &Read) -> Result<reply::Result, ReplicaError> {
-        self.quorum.replica.data.prefetch(read.items.iter().map(|item| &item.key)).await;
+        let replica = &self.quorum.replica;
+        let tokens =
+            SmallVec::<[Token; 4]>::from_iter(read.items.iter().map(|item| installed.view.token(&item.key)));
+        if tokens.iter().zip(&read.items).any(|(&token, item)| replica.data.needs_prefetch(token, &item.key)) {
+            replica.data.prefetch(read.items.iter().map(|item| &item.key)).await;
+        }
         for _ in 0..READ_ATTEMPTS_MAX {
-            let permit = self.quorum.replica.wait_until_all_readable(&read.items, |item| &item.key).await?;
+            let permit = replica.wait_until_all_readable(&tokens, &read.items, |item| &item.key).await?;
             let reply =
-                self.quorum.replica.read(permit, |local| self.read_differing(installed, read, permit, local))?;
+                replica.read(permit, |local| self.read_differing(installed, read, &tokens, permit, local))?;
             let (mut found, last_copy) = match reply {
                 Some(Ok(found)) => found,
                 Some(Err(refusal)) => return Ok(refusal),
@@ -105,6 +111,7 @@ impl Coordinator {
         &self,
         installed: &InstalledRing,
         read: &Read,
+        tokens: &[Token],
         permit: ReadPermit,
         local: LocalRead<'_>,
     ) -> Result<Result<(Found, Option<HashedValue>), reply::Result>, ReplicaError> {
@@ -113,11 +120,11 @@ impl Coordinator {
         let mut objects = Vec::new();
         let mut last_copy = None;
         let mut bytes = 0;
-        for (index, read::Item { key, placement_epoch, requester_hash, .. }) in (0..).zip(&read.items) {
+        for (index, (item, &token)) in (0..).zip(read.items.iter().zip(tokens)) {
+            let read::Item { key, placement_epoch, requester_hash, .. } = item;
             if let Err(error) = self.quorum.limits.check_key(key) {
                 return Ok(Err(invalid_request(error)));
             }
-            let token = installed.view.token(key);
             if let Some(requester_hash) = *requester_hash
                 && local.hash(token, key, *placement_epoch)? == requester_hash
             {
@@ -142,7 +149,7 @@ impl Coordinator {
             }
             objects.push(found::Object { index, object });
         }
-        let lease_holders = self.quorum.lease_holders(read.items.iter().map(|item| slot(&item.key)));
+        let lease_holders = self.quorum.lease_holders(tokens.iter().map(|token| token.slot()));
         Ok(Ok((Found { objects, lease_holders, is_leased, summary: None }, last_copy)))
     }
 

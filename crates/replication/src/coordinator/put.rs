@@ -205,7 +205,7 @@ impl<'a> WriteAttempt<'a> {
             // Wait for any undecided batch that writes the key, but ignore a timeout: too few replicas may be up to decide the
             // batch. The write then becomes a sibling of the batch's value.
             Causality::Context(_) => {
-                let _ = replica.wait_until_readable(key).await;
+                let _ = replica.wait_until_readable(token, key).await;
                 OnTransactionalKey::Overwrite
             }
         };

@@ -18,9 +18,9 @@ impl Replica {
     ///
     /// # Errors
     /// Fails with [`ReplicaError::Undecided`] after a timeout, or if the engine fails. The caller must then query other replicas.
-    pub(crate) async fn wait_until_readable(&self, key: &[u8]) -> Result<ReadPermit, ReplicaError> {
+    pub(crate) async fn wait_until_readable(&self, token: Token, key: &[u8]) -> Result<ReadPermit, ReplicaError> {
         let mark = self.committer().wait_for_rollbacks().await;
-        self.acceptor.wait_until_key_is_decided(key).await.map(|()| ReadPermit(mark))
+        self.acceptor.wait_until_key_is_decided(token, key).await.map(|()| ReadPermit(mark))
     }
 
     /// Returns the permit of [`Replica::wait_until_readable`] if that would not wait.
@@ -29,15 +29,16 @@ impl Replica {
         (!self.acceptor.is_written_by_undecided(token, key)).then_some(ReadPermit(mark))
     }
 
-    /// Like [`Replica::wait_until_readable`], for the key of each item.
+    /// Like [`Replica::wait_until_readable`], for the key of each item. `tokens` has their tokens.
     pub(crate) async fn wait_until_all_readable<T>(
         &self,
+        tokens: &[Token],
         items: &[T],
         key_of: fn(&T) -> &[u8],
     ) -> Result<ReadPermit, ReplicaError> {
         let mark = self.committer().wait_for_rollbacks().await;
-        for item in items {
-            self.acceptor.wait_until_key_is_decided(key_of(item)).await?;
+        for (&token, item) in tokens.iter().zip(items) {
+            self.acceptor.wait_until_key_is_decided(token, key_of(item)).await?;
         }
         Ok(ReadPermit(mark))
     }

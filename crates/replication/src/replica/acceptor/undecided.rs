@@ -5,7 +5,7 @@ use crate::replica::error::ReplicaError;
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
 use dynamo::object::Object;
-use dynamo::token::{SLOTS, Token, slot};
+use dynamo::token::{SLOTS, Token};
 use dynamo::transaction::{BatchId, CommitCondition, Item, Record};
 use futures::future::try_join_all;
 use std::ops::RangeInclusive;
@@ -117,8 +117,12 @@ impl Acceptor {
     }
 
     /// If an undecided batch writes a key, waits until that batch is decided or replaced.
-    pub(in crate::replica) async fn wait_until_key_is_decided(&self, key: &[u8]) -> Result<(), ReplicaError> {
-        let slot = slot(key);
+    pub(in crate::replica) async fn wait_until_key_is_decided(
+        &self,
+        token: Token,
+        key: &[u8],
+    ) -> Result<(), ReplicaError> {
+        let slot = token.slot();
         if self.records.may_be_undecided(slot) {
             let undecided = || Ok(self.undecided_item(slot, key)?.map(|(id, _)| id));
             // Boxed to keep the futures of all reads small.
