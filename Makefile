@@ -30,7 +30,7 @@ endif
 
 # The wrapper's path keeps the artifacts of different checkouts apart. The following targets compile without it. Cargo relies on
 # modification times, so they touch the sources if another checkout ran one of them last.
-try demo test-all docs bench slow profile repair-figure release push release-check arm64 macos-check dockerfile-check: own-artifacts
+try demo test-all docs bench slow doctor profile repair-figure release push release-check arm64 macos-check dockerfile-check: own-artifacts
 .PHONY: own-artifacts
 own-artifacts:
 	@mkdir -p '$(CARGO_TARGET_DIR)'
@@ -105,7 +105,7 @@ test-system: ## Tests that need root and Go: large tests, real faults, lineariza
 # The targets that CI omits, or runs only in a short form. `make test-all` gives the first kind the CPU time that the others leave.
 CPU_BOUND := planted sim docs macos-check
 # These run one at a time, because they saturate two CPUs, or allow no request to time out.
-EXCLUSIVE := unit-long faults faults-planted sick outage linearizability upgrade-oldest arm64 e2e-hosts provider
+EXCLUSIVE := unit-long faults faults-planted sick doctor outage linearizability upgrade-oldest arm64 e2e-hosts provider
 # These mostly wait, and run concurrently with the remaining end-to-end tests.
 WAITING := versions upgrade-chart dockerfile-check release-check cluster-check documentation compat page bench-short
 E2E_QUARTERS := e2e-1 e2e-2 e2e-3 e2e-4
@@ -317,6 +317,15 @@ slow: ## Measure how a slightly slow node or link delays the other nodes' client
 	$(FAULT_TOOLS) cc=gcc
 	$(BUILD) -q --release --bin annulus-node --bin annulus-faults
 	'$(CARGO_TARGET_DIR)/release/annulus-faults' slow $(SLOW_FLAGS) $(ONLY)
+
+# Flags for `make doctor`: see tests/faults/README.md.
+DOCTOR_FLAGS ?=
+
+.PHONY: doctor
+doctor: ## Check that LATENCY DOCTOR names the cause of each incident, with the release build: ONLY="throttle large-value"
+	$(FAULT_TOOLS) cc=gcc
+	$(BUILD) -q --release --bin annulus-node --bin annulus-faults
+	'$(CARGO_TARGET_DIR)/release/annulus-faults' doctor $(DOCTOR_FLAGS) $(ONLY)
 
 # With four rings at once, two CPUs sustain only half the rate of writes. `unit-system` and `unit-long` have short outages of the other two.
 .PHONY: outage

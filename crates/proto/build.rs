@@ -13,6 +13,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .bytes(".")
         .boxed(".annulus.v1.Reply.result.statistics")
         .boxed(".annulus.v1.Reply.result.listeners")
+        .boxed(".annulus.v1.Reply.result.figures")
         .boxed(".annulus.v1.Messages.statement")
         .compile_fds(descriptors)?;
     Ok(())

@@ -8,6 +8,7 @@
 //! [`quarantine`] mode, and serves neither clients nor peers. `guest` lets a backup or restore access the ring without joining it.
 #![forbid(unsafe_code)]
 
+mod cgroup;
 pub mod control;
 pub mod dispatcher;
 pub mod guest;

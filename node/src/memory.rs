@@ -4,8 +4,9 @@
 //! in flight exist two or three times, and the kernel charges socket buffers and the page cache to the same limit. Part of the
 //! memory is therefore left as headroom, and only the rest is divided.
 
+use crate::cgroup;
 use std::fs::read_to_string;
-use std::path::{Component, Path};
+use std::path::Path;
 
 const MEBIBYTE: u64 = 1 << 20;
 
@@ -107,35 +108,14 @@ fn machine_bytes(root: &Path) -> Option<u64> {
     kibibytes.checked_mul(1024)
 }
 
-/// Returns the limits of this process's cgroups and their ancestors. A container sees its own cgroup as the root, although
-/// `/proc/self/cgroup` often shows the path on the host. Paths that do not exist are therefore skipped.
+/// Returns the limits of this process's cgroups and their ancestors.
 fn cgroup_limits(root: &Path) -> Vec<u64> {
-    let groups = read_to_string(root.join("proc/self/cgroup")).unwrap_or_default();
-    let mut limits = Vec::new();
-    for line in groups.lines() {
-        let mut fields = line.splitn(3, ':').skip(1);
-        let (Some(controllers), Some(group)) = (fields.next(), fields.next()) else { continue };
-        let (mount, files): (&str, &[&str]) = match controllers {
-            // With cgroup v2, the list of controllers is empty.
-            "" => ("sys/fs/cgroup", &["memory.max", "memory.high"]),
-            _ if controllers.split(',').any(|name| name == "memory") => {
-                ("sys/fs/cgroup/memory", &["memory.limit_in_bytes"])
-            }
-            _ => continue,
-        };
-        let parts = Path::new(group).components().filter(|part| matches!(part, Component::Normal(_)));
-        let mut directory = root.join(mount);
-        let mut add_limits = |directory: &Path| {
-            let read = |file: &&str| read_to_string(directory.join(file)).ok()?.trim().parse::<u64>().ok();
-            limits.extend(files.iter().filter_map(read));
-        };
-        add_limits(&directory);
-        for part in parts {
-            directory.push(part);
-            add_limits(&directory);
-        }
-    }
-    limits
+    // The last one is that of cgroup v1.
+    const FILES: [&str; 3] = ["memory.max", "memory.high", "memory.limit_in_bytes"];
+    let files = cgroup::directories(root, "memory")
+        .into_iter()
+        .flat_map(|directory| FILES.map(|file| directory.join(file)));
+    files.filter_map(|file| read_to_string(file).ok()?.trim().parse().ok()).collect()
 }
 
 #[cfg(test)]

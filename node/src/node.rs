@@ -8,7 +8,7 @@ use crate::dispatcher::Dispatcher;
 use crate::parts::NodeParts;
 use crate::reclamation::{Backpressure, Collector, Evictor, run_sweeps};
 use crate::server;
-use crate::services::{BulkService, NodeMetrics};
+use crate::services::{BulkService, NodeMetrics, WaitMetrics};
 use annulus_pki::Role;
 use annulus_proto::v1::{SignedRing, control_server::ControlServer, peer_server::PeerServer};
 use annulus_redis::Acl;
@@ -306,6 +306,7 @@ fn start_background(dispatcher: &Arc<Dispatcher>, stop: &CancellationToken) -> J
     start(dispatcher.tracking.clone().exchange_changes().boxed());
     start(dispatcher.wait_queues.clone().wake_blocked_clients().boxed());
     start(dispatcher.scripts.clone().copy_to_successor().boxed());
+    start(dispatcher.doctor.history.clone().record().boxed());
     tasks
 }
 
@@ -383,6 +384,7 @@ async fn serve(
     registry.register_collector(Box::new(parts.replica.committer().stats().clone()));
     registry.register_collector(Box::new(DiskMetrics(parts.replica.engine().clone())));
     registry.register_collector(Box::new(NodeMetrics::new(parts, dispatcher.statistics.clone())));
+    registry.register_collector(Box::new(WaitMetrics(dispatcher.doctor.history.clone())));
     let client_metrics = parts.client_metrics.clone();
     let store = dispatcher.clone();
     let metrics = server::Metrics::new(client_metrics.clone(), registry);

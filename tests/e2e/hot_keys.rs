@@ -1,4 +1,4 @@
-//! Tests `kubectl annulus top`.
+//! Tests `kubectl annulus top`, and the part of `explain` that also needs a node.
 
 use crate::backups::run_plugin;
 use crate::harness::{clean_up, cluster};
@@ -23,6 +23,8 @@ async fn top_lists_the_hot_key_first() -> anyhow::Result<()> {
     });
     tokio::time::sleep(std::time::Duration::from_secs(8)).await;
     let output = run_plugin(&kvc, &["top", &kvc.name]).await?;
+    let explanation = run_plugin(&kvc, &["explain", &kvc.name]).await?;
+    ensure!(explanation.contains("\nLatency: ") && explanation.contains("3 nodes served"), "{explanation}");
     ensure!(!load.is_finished(), "a request has failed: {}", load.await?);
     load.abort();
     println!("{output}");

@@ -42,6 +42,20 @@ def test_healthy_ring(page: Page, ring: LocalRing, check_layout: Callable[[str],
     check_layout("healthy")
 
 
+def test_latency_and_expensive_requests(page: Page, ring: LocalRing, check_layout: Callable[[str], None]) -> None:
+    client = ring.client(1)
+    client.client_setname("<i>importer</i>")
+    client.set("<b>large</b>", "x" * 2**20)
+    client.delete("<b>large</b>")
+    page.goto("/ui")
+    expect(page.locator("#summary")).to_contain_text("3 nodes served")
+    expect(page.locator("#matrix th[scope=row]")).to_have_text(["node-0", "node-1", "node-2"])
+    expect(page.locator("#matrix td[title]")).to_have_count(6)
+    row = page.locator("#expensive-requests tr", has_text="importer").first
+    expect(row.locator("td")).to_contain_text(["SET", "<i>importer</i> 127.0.0.1 (default)", "<b>large</b>"])
+    check_layout("latency")
+
+
 def test_each_partition_is_drawn_at_its_position_by_its_owner(page: Page) -> None:
     page.goto("/ui")
     expect(page.locator(".owner")).to_have_count(3)

@@ -89,3 +89,21 @@ def test_sick_node_is_named_with_its_reason(page: Page, response: Json) -> None:
     expect(page.locator("#state")).to_have_text("sessions-57 is sick")
     expect(page.locator("#detail")).to_have_text("sessions-57: its network is slow.")
     expect(page.locator("#members tr").first.locator("td")).to_contain_text(["sessions-57", "sick: SlowNetwork"])
+
+
+def test_matrix_of_a_large_ring_has_its_slow_node(page: Page, check_layout: Callable[[str], None]) -> None:
+    def link(target: int) -> Json:
+        return {"mean_micros": 31_000 if target == 57 else 400, "p99_micros": 50_000, "is_marked": target == 57}
+
+    diagnosis = {
+        "findings": ["The network of sessions-57 is slow or loses packets. " * 3, "<b>A key</b> " + "x" * 200],
+        "summary": "In the last 60 s, 100 nodes served 5000 requests.",
+        "nodes": [f"sessions-{node}" for node in range(100)],
+        "round_trips": [[None if source == target else link(target) for target in range(100)] for source in range(100)],
+    }
+    page.route("**/doctor.json", lambda route: route.fulfill(json=diagnosis))
+    page.goto("/ui")
+    expect(page.locator("#findings li")).to_have_text(diagnosis["findings"])
+    expect(page.locator("#matrix th[scope=col]").last).to_have_text("sessions-57")
+    expect(page.locator("#matrix .bad")).to_have_text(["31 slow"] * 11)
+    check_layout("slow-node")

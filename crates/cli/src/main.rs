@@ -6,8 +6,10 @@
 mod backups;
 mod cluster;
 mod explain;
+mod latency;
 mod listing;
 mod loss;
+mod node;
 mod report;
 mod show;
 mod top;
@@ -51,7 +53,7 @@ enum Command {
         /// Name of the KeyValueCluster.
         name: String,
     },
-    /// Explain what the cluster is doing and why: desired and actual state, pending steps, and recent events.
+    /// Explain what the cluster is doing and why: desired and actual state, pending steps, recent events, and why requests are slow.
     Explain {
         /// Name of the KeyValueCluster.
         name: String,
@@ -73,7 +75,7 @@ enum Command {
         /// The key to locate.
         key: String,
     },
-    /// Show the keys with the most requests in the last ten seconds, and their nodes.
+    /// Show the keys with the most requests in the last ten seconds, and the largest and longest requests.
     Top(top::Arguments),
     /// Take a backup now, and wait for it to complete.
     Backup {
@@ -121,11 +123,11 @@ async fn main() -> anyhow::Result<()> {
                 let resource = kubernetes.resource(name).await?;
                 let events = kubernetes.events(name).await?;
                 // A missing ring is not an error here: the explanation says that there is none yet.
-                kubernetes.with_context(&explain::explain(
-                    &resource,
-                    kubernetes.ring(name).await.ok().as_ref(),
-                    &events,
-                ))
+                let ring = kubernetes.ring(name).await.ok();
+                // With `--watch`, the figures would change the output every second.
+                let latency =
+                    if arguments.watch { String::new() } else { latency::explain(&kubernetes, name).await };
+                kubernetes.with_context(&explain::explain(&resource, ring.as_ref(), &events)) + &latency
             }
             Command::Url { name } => kubernetes.default_user_entry(name, "REDIS_URL").await?,
             Command::Top(arguments) => top::top(&kubernetes, arguments).await?,

@@ -1,19 +1,13 @@
-//! `kubectl annulus top`: fetches the busiest keys from a node's HTTP port, through `kubectl port-forward`.
+//! `kubectl annulus top`: the busiest keys and the most expensive requests, as a node reports them.
 
 use crate::cluster::Kubernetes;
-use anyhow::{Context, bail};
-use base64::prelude::{BASE64_STANDARD, Engine};
+use crate::node::Request;
+use anyhow::Context;
 use serde::Deserialize;
 use std::fmt::Write;
-use std::process::Stdio;
 use std::time::Duration;
-use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
-use tokio::net::TcpStream;
-use tokio::process::Command;
 
-const PASSWORD_VARIABLE: &str = "REDISCLI_AUTH";
 const TIMEOUT: Duration = Duration::from_secs(30);
-const RESPONSE_BYTES_MAX: u64 = 1 << 20;
 
 #[derive(clap::Args)]
 pub struct Arguments {
@@ -31,6 +25,21 @@ struct Top {
     members: usize,
     requests: u64,
     keys: Vec<Row>,
+    /// Version 0.10.0 and earlier omit it.
+    #[serde(default)]
+    expensive: Vec<ExpensiveRow>,
+}
+
+#[derive(Deserialize)]
+struct ExpensiveRow {
+    command: String,
+    client: String,
+    key: Option<String>,
+    database: u8,
+    count: u64,
+    mean_bytes: u64,
+    mean_micros: u64,
+    slots: u64,
 }
 
 #[derive(Deserialize)]
@@ -43,54 +52,38 @@ struct Row {
     node: Option<String>,
 }
 
-/// Returns the table of the busiest keys.
+/// Returns the tables of the busiest keys and the most expensive requests.
 pub async fn top(kubernetes: &Kubernetes, Arguments { name, user }: &Arguments) -> anyhow::Result<String> {
-    let credentials = match user {
-        Some(user) => {
-            let password = std::env::var(PASSWORD_VARIABLE);
-            format!(
-                "{user}:{}",
-                password.with_context(|| format!("--user needs the password in {PASSWORD_VARIABLE}"))?
-            )
-        }
-        None => format!("default:{}", kubernetes.default_user_entry(name, "password").await?),
-    };
-    let response = tokio::time::timeout(TIMEOUT, fetch(kubernetes, name, &credentials)).await;
-    let response = response.context("the node has not responded")??;
-    let (head, body) = response.split_once("\r\n\r\n").context("the node has closed the connection")?;
-    match head.split(' ').nth(1) {
-        Some("200") => Ok(format(&serde_json::from_str(body).context("reading the node's response")?)),
-        Some("401") => bail!("the node has rejected the user name or password"),
-        Some("404") => bail!("the node runs a release before 0.8.0, which does not sample requests"),
-        _ => bail!("unexpected response from the node: {}", head.lines().next().unwrap_or_default()),
+    let request = Request { cluster: name, user: user.as_deref(), path: "/ui/top.json", timeout: TIMEOUT };
+    let top: Top = request
+        .send(kubernetes)
+        .await?
+        .context("the node runs a release before 0.8.0, which does not sample requests")?;
+    Ok(format_keys(&top) + &format_expensive(&top.expensive))
+}
+
+fn format_expensive(rows: &[ExpensiveRow]) -> String {
+    if rows.is_empty() {
+        return String::new();
     }
+    let mut text = String::from("\n\nlarge or long requests of the last minute\n");
+    let _ = write!(
+        text,
+        "{:>6} {:>9} {:>9} {:>6}  {:<10} {:<36} {:>2}  key",
+        "count", "ms each", "bytes", "slots", "command", "client", "db"
+    );
+    for ExpensiveRow { command, client, key, database, count, mean_bytes, mean_micros, slots } in rows {
+        let mean_ms = *mean_micros as f64 / 1000.0;
+        let key = key.as_deref().unwrap_or("-");
+        let _ = write!(
+            text,
+            "\n{count:>6} {mean_ms:>9.1} {mean_bytes:>9} {slots:>6}  {command:<10} {client:<36} {database:>2}  {key}"
+        );
+    }
+    text
 }
 
-async fn fetch(kubernetes: &Kubernetes, name: &str, credentials: &str) -> anyhow::Result<String> {
-    let mut forwarder = Command::new("kubectl")
-        .args(kubernetes.context().iter().flat_map(|context| ["--context", context]))
-        .args(["--namespace", kubernetes.namespace(), "port-forward", "--address", "127.0.0.1"])
-        .args([&format!("statefulset/{name}"), ":http"])
-        .stdout(Stdio::piped())
-        .kill_on_drop(true)
-        .spawn()
-        .context("running kubectl")?;
-    // The pipe must stay open, because kubectl also logs each connection.
-    let mut output = BufReader::new(forwarder.stdout.take().context("kubectl has no output")?).lines();
-    // For example: Forwarding from 127.0.0.1:41235 -> 9090
-    let line = output.next_line().await?.unwrap_or_default();
-    let address = line.split(' ').nth(2).context("kubectl port-forward has failed")?;
-    let mut socket = TcpStream::connect(address).await.context("connecting to kubectl port-forward")?;
-    let credentials = BASE64_STANDARD.encode(credentials);
-    socket
-        .write_all(format!("GET /ui/top.json HTTP/1.0\r\nAuthorization: Basic {credentials}\r\n\r\n").as_bytes())
-        .await?;
-    let mut response = String::new();
-    socket.take(RESPONSE_BYTES_MAX).read_to_string(&mut response).await?;
-    Ok(response)
-}
-
-fn format(Top { reporting, members, requests, keys }: &Top) -> String {
+fn format_keys(Top { reporting, members, requests, keys, .. }: &Top) -> String {
     let mut text = format!("about {requests} requests per second on {reporting} of {members} nodes\n");
     if keys.is_empty() {
         return text + "no key stands out";

@@ -1,5 +1,7 @@
 //! Whole rings in which each node measures its peers, and all rank the replicas by the resulting marks.
 
+#![allow(clippy::unwrap_used, reason = "tests may panic")]
+
 use dynamo::fitness::SAMPLE_INTERVAL;
 use dynamo::moves::{DesiredMember, DesiredRing, create_ring};
 use dynamo::preference::MemberIndex;

@@ -154,6 +154,7 @@ impl Accounting {
             reserved_bytes: reserved_bytes + deletion_bytes,
             shards: store.view().boundary.complete_shards() as u64,
             full_compactions: compactions.full_compactions.load(Relaxed),
+            stalled_micros: store.stalled_micros.load(Relaxed),
         };
         let free_for_deletions = free_for_deletions.max(free_for_writes);
         *self.latest.lock() = Measurement {

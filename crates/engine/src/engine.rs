@@ -206,6 +206,8 @@ pub struct DiskUsage {
     pub shards: u64,
     /// Number of full compactions since the engine was opened.
     pub full_compactions: u64,
+    /// How long commits have waited for flushes and compactions since then, in microseconds.
+    pub stalled_micros: u64,
 }
 
 /// The amount of live data in a keyspace or a range of it.

@@ -44,6 +44,8 @@ pub(super) struct Store {
     pub(super) write_buffer_bytes: u64,
     /// Total size of the keys and values committed since the store was opened.
     pub(super) committed_bytes: AtomicU64,
+    /// How long commits have stalled since then.
+    pub(super) stalled_micros: AtomicU64,
     /// Total size of the memtables that are being flushed.
     flushing_bytes: AtomicU64,
     /// The writer lock, which serializes commits.
@@ -104,6 +106,7 @@ impl Store {
             last_sync,
             write_buffer_bytes,
             committed_bytes: AtomicU64::new(0),
+            stalled_micros: AtomicU64::new(0),
             flushing_bytes: AtomicU64::new(0),
             writer: Mutex::default(),
             view: RwLock::new(Arc::new(View { snapshot: database.snapshot(), boundary })),
@@ -219,7 +222,9 @@ impl Store {
             // Stop waiting if the store is closed or broken.
             self.lifecycle.check()?;
             self.lifecycle.wake_maintenance();
+            let started = std::time::Instant::now();
             std::thread::sleep(MEMORY_POLL_INTERVAL);
+            self.stalled_micros.fetch_add(started.elapsed().as_micros() as u64, Relaxed);
         }
         Ok(self.writer.lock())
     }

@@ -26,7 +26,7 @@ use events::{EventRegistry, EventSubscriptions, LocalSubscriptions, matches_comm
 use handover::{Origin, Sequences};
 use parking_lot::{Mutex, RwLock};
 use std::collections::HashMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
@@ -116,6 +116,8 @@ const CLUSTER_CLIENTS_MAX: usize = 10_000;
 pub(crate) trait ClientLister: std::fmt::Debug + Send + Sync {
     /// See [`Broker::list_clients`].
     fn list(&self, filter: &[Bytes], member: u16) -> String;
+    /// See [`Broker::client_users`].
+    fn users(&self) -> Vec<(SocketAddr, String)>;
 }
 
 /// The subscriptions on this node.
@@ -351,6 +353,12 @@ impl Broker {
     #[must_use]
     pub fn list_clients(&self, filter: &[Bytes], member: u16) -> String {
         self.client_lister.get().map(|lister| lister.list(filter, member)).unwrap_or_default()
+    }
+
+    /// Returns the remote address and the user of each connection that has logged in.
+    #[must_use]
+    pub fn client_users(&self) -> Vec<(SocketAddr, String)> {
+        self.client_lister.get().map(|lister| lister.users()).unwrap_or_default()
     }
 
     /// Whether a client at this address has requested the cluster topology from this node.

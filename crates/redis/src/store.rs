@@ -188,6 +188,9 @@ pub trait KeyValue: CommandStore {
     /// Returns this node's samples of requests.
     fn hot_keys(&self) -> &Arc<HotKeys>;
 
+    /// Explains in a few sentences what has been slow in the whole cluster. Names only the keys and clients that `viewer` may see.
+    async fn diagnose_latency(&self, viewer: &dyn Viewer) -> String;
+
     /// Returns this node's cache of scripts.
     fn script_cache(&self) -> Arc<ScriptCache>;
 
@@ -348,4 +351,12 @@ pub(crate) async fn publish_paced(store: &dyn CommandStore, events: &[KeyEvent])
         }
         store.publish_keyspace_events(events);
     }
+}
+
+/// The user who reads a report about the requests of all users.
+pub trait Viewer: Sync {
+    /// Whether the report may name a stored key.
+    fn may_see_key(&self, stored_key: &Bytes) -> bool;
+    /// Whether it may have the names and addresses of the clients of a user.
+    fn may_see_clients_of(&self, user: &str) -> bool;
 }

@@ -5,6 +5,7 @@ pub mod database;
 pub mod flush_times;
 mod head;
 pub mod hidden_keys;
+pub mod histogram;
 mod page_key;
 mod programs;
 mod requests;

@@ -12,8 +12,8 @@ mod peer_requests;
 use crate::config::Limits;
 use crate::parts::NodeParts;
 use crate::services::{
-    ClientLists, ClusterStatistics, KeyCounter, KeyspaceEvents, PubSub, SharedScripts, Statistics, Tracking,
-    WaitQueues, connect_hot_keys,
+    ClientLists, ClusterStatistics, Diagnosis, Doctor, KeyCounter, KeyspaceEvents, PubSub, SharedScripts,
+    Statistics, Tracking, WaitQueues, connect_hot_keys,
 };
 use annulus_proto::v1::{NodeStatistics, PodLocation};
 use annulus_redis::broker::events::KeyEvent;
@@ -23,7 +23,7 @@ use annulus_redis::hot_keys::HotKeys;
 use annulus_redis::script_cache::{Digest, ScriptCache};
 use annulus_redis::store::{
     AwaitedKey, CommandStore, Consistency, Found, Health, KeyValue, OPERATIONS_MAX, Overview, ProgramOutcome,
-    ReadOutcome, RequestError, ScanPage, Snapshot, WaitPosition, Write, Written,
+    ReadOutcome, RequestError, ScanPage, Snapshot, Viewer, WaitPosition, Write, Written,
 };
 use annulus_redis::watchers::Watchers;
 use annulus_replication::coordinator::Coordinator;
@@ -46,6 +46,7 @@ pub struct Dispatcher {
     /// Collects `CLIENT LIST` from the other nodes.
     client_lists: ClientLists,
     hot_keys: Arc<HotKeys>,
+    pub(crate) doctor: Doctor,
     pub(crate) scripts: Arc<SharedScripts>,
     pub(crate) keyspace_events: Arc<KeyspaceEvents>,
     /// Implements `CLIENT TRACKING` across nodes.
@@ -61,10 +62,12 @@ impl Dispatcher {
     pub(crate) fn new(parts: NodeParts) -> Arc<Self> {
         let pubsub = Arc::new(PubSub::new(&parts));
         let key_counter = Arc::new(KeyCounter::new(&parts));
+        let hot_keys = Arc::new(connect_hot_keys(parts.peers.clone()));
         Arc::new(Self {
             coordinator: parts.coordinator.clone(),
             client_lists: ClientLists::new(&parts),
-            hot_keys: Arc::new(connect_hot_keys(parts.peers.clone())),
+            doctor: Doctor::new(&parts, hot_keys.clone()),
+            hot_keys,
             keyspace_events: Arc::new(KeyspaceEvents::new(&parts, pubsub.clone())),
             scripts: Arc::new(SharedScripts::new(&parts)),
             tracking: Arc::new(Tracking::new(&parts)),
@@ -236,6 +239,10 @@ impl KeyValue for Dispatcher {
         &self.hot_keys
     }
 
+    async fn diagnose_latency(&self, viewer: &dyn Viewer) -> String {
+        self.doctor.diagnose(viewer).await.to_string()
+    }
+
     fn script_cache(&self) -> Arc<ScriptCache> {
         self.scripts.cache.clone()
     }
@@ -337,6 +344,10 @@ impl KeyValue for Dispatcher {
 impl ClusterStatistics for Dispatcher {
     async fn node_statistics(&self) -> Vec<NodeStatistics> {
         self.statistics.collect_all().await
+    }
+
+    async fn diagnose(&self, viewer: &dyn Viewer) -> Diagnosis {
+        self.doctor.diagnose(viewer).await
     }
 
     fn pod_locations(&self) -> Arc<Vec<PodLocation>> {

@@ -108,12 +108,11 @@ impl Dispatcher {
         caller: Caller,
     ) -> Result<Handled, reply::Result> {
         let coordinator @ Coordinator { quorum, transactions } = &self.coordinator;
-        let token = ring.view.token(&key);
         let replica = &self.parts.replica;
         // Long-running operations are boxed to keep this future small.
         let response = match operation {
             Some(Operation::RevokeLeases(_)) => {
-                Box::pin(quorum.revoke_leases(token.slot(), /* exempt_holder */ None)).await;
+                Box::pin(quorum.revoke_leases(dynamo::token::slot(&key), /* exempt_holder */ None)).await;
                 Ok(reply::Result::Stored(Stored::default()))
             }
             Some(Operation::DropLease(slot)) => {
@@ -124,7 +123,7 @@ impl Dispatcher {
             Some(Operation::Hint(hint)) => {
                 return coordinator.handle_hint(ring, &key, placement_epoch, hint).await;
             }
-            Some(Operation::ReadHint(_)) => coordinator.handle_read_hint(token, &key).await,
+            Some(Operation::ReadHint(_)) => coordinator.handle_read_hint(ring.view.token(&key), &key).await,
             Some(Operation::RecoverPartition(partition)) => {
                 transactions.handle_recover_partition(ring, partition, placement_epoch).await
             }
@@ -148,6 +147,7 @@ impl Dispatcher {
             ) => self.execute_for_subscribers(operation).await,
             Some(Operation::ListClients(message)) => Ok(self.client_lists.handle_list_clients(&message)),
             Some(Operation::HotKeys(request)) => handle_hot_keys(&self.hot_keys, request),
+            Some(Operation::GetFigures(_)) => Ok(Box::pin(self.doctor.handle_get_figures()).await),
             Some(Operation::Scripts(scripts)) => Ok(self.scripts.handle_scripts(scripts)),
             Some(Operation::FindScript(digest)) => Ok(self.scripts.handle_find(&digest)),
             Some(Operation::ReadClock(request)) => Ok(self.parts.peers.handle_read_clock(request)),

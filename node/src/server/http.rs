@@ -72,6 +72,7 @@ fn router(store: Arc<dyn ClusterStatistics>, acl: Arc<Acl>, metrics: Metrics) ->
         .route("/ui", get(async || ([(header::CONTENT_SECURITY_POLICY, PAGE_POLICY)], ring_page::html())))
         .route("/ui/ring.json", get(ring_json))
         .route("/ui/top.json", get(top_json))
+        .route("/ui/doctor.json", get(doctor_json))
         .route("/ui/partition.json", get(partition_json))
         .route("/ui/key.json", post(key_json))
         .route_layer(middleware::from_fn_with_state((acl, metrics.clone()), require_login));
@@ -144,6 +145,13 @@ async fn top_json(
 ) -> Response {
     let busiest = store.hot_keys().busiest().await;
     axum::Json(Top::new(&busiest, &user, store.ring().as_deref(), &store.overview())).into_response()
+}
+
+async fn doctor_json(
+    State(store): State<Arc<dyn ClusterStatistics>>,
+    Extension(user): Extension<Arc<User>>,
+) -> Response {
+    axum::Json(store.diagnose(&*user).await).into_response()
 }
 
 #[derive(serde::Deserialize)]

@@ -4,10 +4,11 @@
 //! to other nodes, and they answer such requests in their `handle_*` methods.
 //!
 //! `bulk` serves large transfers between nodes, `key_counter` implements `DBSIZE`, and `tracking` implements `CLIENT TRACKING`.
-//! `wait_queues` queues the clients that are blocked in commands such as `BLPOP`.
+//! `wait_queues` queues the clients that are blocked in commands such as `BLPOP`. `doctor` explains slow requests.
 
 mod bulk;
 mod client_lists;
+mod doctor;
 mod hot_keys;
 mod key_counter;
 mod keyspace_events;
@@ -20,6 +21,8 @@ mod wait_queues;
 
 pub(crate) use bulk::BulkService;
 pub(crate) use client_lists::ClientLists;
+pub use doctor::{Diagnosis, printable};
+pub(crate) use doctor::{Doctor, WaitMetrics};
 pub(crate) use hot_keys::{connect_hot_keys, handle_hot_keys};
 pub(crate) use key_counter::KeyCounter;
 pub(crate) use keyspace_events::KeyspaceEvents;

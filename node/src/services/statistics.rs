@@ -1,5 +1,6 @@
 //! Node statistics: reports this node's statistics, and collects the statistics of the other nodes.
 
+use super::doctor::Diagnosis;
 use super::key_counter::KeyCounter;
 use crate::parts::NodeParts;
 use crate::reclamation::{Collector, Evictor};
@@ -7,7 +8,7 @@ use annulus_proto::uuid_bytes;
 use annulus_proto::v1::{GetStatistics, NodeStatistics, PodLocation, reply, request::Operation};
 use annulus_redis::clients::metrics::FrontEndMetrics;
 use annulus_redis::database::Database;
-use annulus_redis::store::{KeyValue, Overview};
+use annulus_redis::store::{KeyValue, Overview, Viewer};
 use annulus_replication::peers::Peers;
 use annulus_replication::replica::Replica;
 use annulus_replication::ring_state::RingState;
@@ -31,6 +32,9 @@ const NAME_BYTES_MAX: usize = 253;
 pub trait ClusterStatistics: KeyValue {
     /// Returns the statistics of every node that responds in time, for the ring's web page.
     async fn node_statistics(&self) -> Vec<NodeStatistics>;
+
+    /// Explains what has been slow. The result names only the keys and clients that `viewer` may see.
+    async fn diagnose(&self, viewer: &dyn Viewer) -> Diagnosis;
 
     /// Returns the host and zone of each pod, as last reported by the operator.
     fn pod_locations(&self) -> Arc<Vec<PodLocation>>;

@@ -27,6 +27,10 @@ use uuid::Uuid;
 
 #[tonic::async_trait]
 impl ClusterStatistics for MemoryStore {
+    async fn diagnose(&self, _: &dyn annulus_redis::store::Viewer) -> annulus_node::services::Diagnosis {
+        Default::default()
+    }
+
     async fn node_statistics(&self) -> Vec<NodeStatistics> {
         // Report a single node. Its incarnation is arbitrary.
         let incarnation = Bytes::copy_from_slice(Uuid::from_u128(1).as_bytes());

@@ -39,6 +39,7 @@ mod converge;
 mod cost;
 mod databases;
 mod discovery;
+mod doctor;
 mod evacuation;
 mod events;
 mod evicting;

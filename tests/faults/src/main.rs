@@ -6,6 +6,7 @@
 
 mod appender;
 mod cluster;
+mod doctor;
 mod load;
 mod mixed;
 mod process;
@@ -60,6 +61,8 @@ enum Suite {
     Sick(sick::Arguments),
     /// Measure how much a slightly slow node or link delays the clients of the other nodes.
     Slow(slow::Arguments),
+    /// Check that LATENCY DOCTOR names the cause of each incident, and finds nothing in a healthy ring.
+    Doctor(doctor::Arguments),
 }
 
 fn main() -> ExitCode {
@@ -77,6 +80,7 @@ fn run_all(arguments: Arguments) -> anyhow::Result<()> {
     match &arguments.suite {
         Some(Suite::Sick(arguments)) => return sick::run(arguments),
         Some(Suite::Slow(arguments)) => return slow::run(arguments),
+        Some(Suite::Doctor(arguments)) => return doctor::run(arguments),
         None => {}
     }
     if let Some(file) = &arguments.append {

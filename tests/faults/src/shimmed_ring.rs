@@ -17,6 +17,7 @@ use std::time::Duration;
 
 // Node i listens on these ports plus i.
 const RESP_PORT: u16 = 7001;
+const NODES_MAX: u16 = 5;
 const PEER_PORT: u16 = RESP_PORT + 2000;
 /// The port of node 0 for metrics and probes.
 pub const HTTP_PORT: u16 = RESP_PORT + 3000;
@@ -47,6 +48,8 @@ pub enum Path {
     Node(u16),
     /// Those between two nodes.
     Link(u16, u16),
+    /// Those between the nodes and their clients.
+    Clients,
 }
 
 /// The nodes that have each hash slot, the first replica first.
@@ -78,6 +81,14 @@ impl Ring {
     /// Lets the supervisor restart nodes and scale the ring.
     pub fn resume_supervisor(&self) -> anyhow::Result<()> {
         signal(self.supervisor, Signal::SIGCONT)
+    }
+
+    /// Requests a number of nodes, without waiting for it.
+    pub fn scale(&self, nodes: u16) -> anyhow::Result<()> {
+        sandbox::run(
+            &node_binary()?.to_string_lossy(),
+            &["dev", "scale", &nodes.to_string(), "--no-wait", "--dir", "."],
+        )
     }
 
     /// Sets a field in the control files of these nodes.
@@ -171,6 +182,7 @@ impl Path {
             Self::Node(node) => {
                 vec![(Some(node), None), (None, Some(PEER_PORT + node)), (None, Some(RESP_PORT + node))]
             }
+            Self::Clients => (RESP_PORT..RESP_PORT + NODES_MAX).map(|port| (None, Some(port))).collect(),
             Self::Link(a, b) => vec![(Some(a), Some(PEER_PORT + b)), (Some(b), Some(PEER_PORT + a))],
         };
         for (client, port) in connections {

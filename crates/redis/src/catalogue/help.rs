@@ -65,6 +65,8 @@ const TOPICS: [(&str, &[&str]); 14] = [
     (
         "LATENCY",
         &[
+            "DOCTOR",
+            "    Explain what has been slow in the cluster in the last minute.",
             "HISTOGRAM [<command> ...]",
             "    Return command latency histograms for this node.",
             "LATEST, HISTORY <event>, RESET [<event> ...]",

@@ -47,8 +47,8 @@ static CONTAINERS: &[Container] = &[
     Container { command: "hotkeys", supported: "get:2 help:2 reset:2 start:-2 stop:2", unsupported: "" },
     Container {
         command: "latency",
-        supported: "help:2 histogram:-2 history:3 latest:2 reset:-2",
-        unsupported: "doctor graph",
+        supported: "doctor:2 help:2 histogram:-2 history:3 latest:2 reset:-2",
+        unsupported: "graph",
     },
     Container { command: "memory", supported: "help:2 usage:-3", unsupported: "doctor malloc-stats purge stats" },
     Container { command: "module", supported: "list:2", unsupported: "help load loadex unload" },

@@ -383,7 +383,7 @@ macro_rules! for_commands {
     JsonType("json.type", -2, READ_SLOW, [at(1, ACCESS)], "json", "Returns the types of JSON values.") => json::read::node_type(store, args),
     Keys("keys", 2, ALL_KEYS, [], "generic", "Returns all keys that match a pattern.") => scan::keys(store, &args[1]),
     Lastsave("lastsave", 1, LOCAL, [], "server", "Returns this node's current time, because every acknowledged write is on disk."),
-    Latency("latency", -2, LOCAL_SLOW, [], "server", "Returns latency histograms. Latency events are not monitored."),
+    Latency("latency", -2, LOCAL_SLOW, [], "server", "Explains slow requests, and returns latency histograms."),
     Lcs("lcs", -3, READ_SLOW, [at(1, ACCESS), at(2, ACCESS)], "string", "Finds the longest common subsequence of two strings.") => lcs::lcs(store, args),
     Lindex("lindex", 3, READ_SLOW, [at(1, ACCESS)], "list", "Returns an element of a list by its index.") => lists::lindex(store, args),
     Linsert("linsert", 5, ATOMIC_SLOW, [at(1, INSERT)], "list", "Inserts an element before or after another element of a list.") => lists::linsert(store, args),

@@ -11,9 +11,10 @@ use super::memory::Memory;
 use super::statistics::{BUCKET_MICROS, CommandStats, Rates, Totals};
 use crate::catalogue::table::{COMMANDS, Spec};
 use crate::config::Limits;
+use annulus_store::histogram::Histogram;
 use parking_lot::Mutex;
 use prometheus_client::collector::Collector;
-use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric, NoLabelSet};
+use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric, MetricEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
@@ -76,10 +77,8 @@ pub struct Operation {
     errors: AtomicU64,
     /// Requests rejected before execution.
     rejected: AtomicU64,
-    /// The total duration of the executed requests.
-    micros: AtomicU64,
-    /// A histogram of the durations: one bucket for each upper bound in `BUCKET_MICROS`, and one for longer durations.
-    buckets: [AtomicU64; BUCKET_MICROS.len() + 1],
+    /// The durations of the executed requests.
+    durations: Histogram,
 }
 
 impl FrontEndMetrics {
@@ -178,10 +177,8 @@ impl FrontEndMetrics {
     /// Returns a histogram of their durations, with the bounds in `BUCKET_MICROS`. It omits blocking commands, which wait on purpose.
     pub fn latency_buckets(&self) -> [u64; BUCKET_MICROS.len() + 1] {
         let resp = COMMANDS.iter().filter(|spec| !spec.is_blocking()).map(|spec| self.resp(spec));
-        let operations = resp.chain(&self.grpc);
-        std::array::from_fn(|index| {
-            operations.clone().map(|operation| operation.buckets[index].load(Relaxed)).sum()
-        })
+        let counts = resp.chain(&self.grpc).map(|operation| operation.durations.counts());
+        counts.fold(Default::default(), |sums, counts| std::array::from_fn(|index| sums[index] + counts[index]))
     }
 
     /// Returns the operations that have been executed at least once, each with its Prometheus labels.
@@ -196,13 +193,7 @@ impl FrontEndMetrics {
 
 impl Operation {
     fn new(name: &'static str) -> Self {
-        Self {
-            name,
-            errors: AtomicU64::new(0),
-            rejected: AtomicU64::new(0),
-            micros: AtomicU64::new(0),
-            buckets: std::array::from_fn(|_| AtomicU64::new(0)),
-        }
+        Self { name, errors: AtomicU64::new(0), rejected: AtomicU64::new(0), durations: Histogram::default() }
     }
 
     /// Counts a request that was rejected before execution.
@@ -212,10 +203,7 @@ impl Operation {
 
     /// Counts an executed request.
     pub fn record(&self, duration: Duration, failed: bool) {
-        let micros = u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
-        let bucket = BUCKET_MICROS.partition_point(|&bound| bound < micros);
-        self.buckets[bucket].fetch_add(1, Relaxed);
-        self.micros.fetch_add(micros, Relaxed);
+        self.durations.record(duration);
         if failed {
             self.errors.fetch_add(1, Relaxed);
         }
@@ -224,16 +212,27 @@ impl Operation {
     fn stats(&self) -> CommandStats {
         CommandStats {
             name: self.name,
-            micros: self.micros.load(Relaxed),
+            micros: self.durations.micros(),
             rejected: self.rejected.load(Relaxed),
             errors: self.errors.load(Relaxed),
-            buckets: std::array::from_fn(|index| self.buckets[index].load(Relaxed)),
+            buckets: self.durations.counts(),
         }
     }
 
     fn count(&self) -> u64 {
-        self.buckets.iter().map(|bucket| bucket.load(Relaxed)).sum()
+        self.durations.counts().iter().sum()
     }
+}
+
+/// Encodes the sum and the counts of a [`Histogram`] for Prometheus.
+///
+/// # Errors
+/// Fails if the encoder does.
+pub fn encode_histogram(encoder: &mut MetricEncoder<'_>, micros: u64, counts: &[u64]) -> fmt::Result {
+    let seconds = |micros| Duration::from_micros(micros).as_secs_f64();
+    let bounds = BUCKET_MICROS.into_iter().map(seconds).chain([f64::INFINITY]);
+    let buckets = Vec::from_iter(bounds.zip(counts.iter().copied()));
+    encoder.encode_histogram::<NoLabelSet>(seconds(micros), counts.iter().sum(), &buckets, None)
 }
 
 impl Collector for FrontEndMetrics {
@@ -247,12 +246,8 @@ impl Collector for FrontEndMetrics {
         let mut family =
             encoder.encode_descriptor("annulus_request_duration_seconds", help, None, MetricType::Histogram)?;
         for (labels, operation) in self.used_operations() {
-            let bounds = BUCKET_MICROS.iter().map(|&micros| Duration::from_micros(micros).as_secs_f64());
-            let counts = operation.buckets.iter().map(|bucket| bucket.load(Relaxed));
-            let buckets: Vec<(f64, u64)> = bounds.chain([f64::INFINITY]).zip(counts).collect();
-            let count = buckets.iter().map(|(_, count)| count).sum();
-            let seconds = Duration::from_micros(operation.micros.load(Relaxed)).as_secs_f64();
-            family.encode_family(&labels)?.encode_histogram::<NoLabelSet>(seconds, count, &buckets, None)?;
+            let durations = &operation.durations;
+            encode_histogram(&mut family.encode_family(&labels)?, durations.micros(), &durations.counts())?;
         }
         let counters = [
             ("annulus_resp_commands_refused", "RESP commands rejected before execution", &self.refused),

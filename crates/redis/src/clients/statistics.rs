@@ -1,8 +1,6 @@
 //! Statistics of commands for INFO and LATENCY, since the node started or the statistics were last reset.
 
-/// Upper bounds of the duration buckets, in microseconds.
-pub const BUCKET_MICROS: [u64; 14] =
-    [50, 100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 1_000_000, 5_000_000];
+pub use annulus_store::histogram::BUCKET_MICROS;
 
 /// Counters summed over all connections.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -19,7 +19,7 @@ use crate::catalogue::table::{Access, Id, Plan, Spec};
 use crate::commands::{dispatch, keys};
 use crate::keyspace::{ReadResult, Store};
 use crate::local_commands::client::{append_remote_clients, lists_all_nodes};
-use crate::local_commands::{config, hot_keys};
+use crate::local_commands::{config, hot_keys, latency};
 use crate::protocol::error::CommandError;
 use crate::protocol::reply::Reply;
 use crate::scripting::scripts;
@@ -134,6 +134,7 @@ async fn run_per_key(server: &Server, command: &mut Command) -> Result<Reply, Co
             return Box::pin(scripts::execute(&server.scripts, &*server.store, user, arguments)).await;
         }
         Id::Hotkeys => return Box::pin(hot_keys::answer(server, command.user.as_deref(), arguments)).await,
+        Id::Latency => return Ok(Box::pin(latency::doctor(server, command.user.as_deref())).await),
         Id::Config => return Box::pin(config::answer_cluster_wide(server, arguments)).await,
         // It publishes its own events.
         Id::Annulus => {}

@@ -110,16 +110,18 @@ impl<IO: ClientIo> Connection<'_, IO> {
     }
 
     /// Updates the window and the reply size estimate after a command that returns data. An error reply does not affect the estimate.
-    pub(super) fn observe_reply(&mut self, reply: &Reply) {
+    /// Returns the size of the reply, or zero for an error.
+    pub(super) fn observe_reply(&mut self, reply: &Reply) -> usize {
         self.budget.window = (self.budget.window + 1).min(self.server.memory.window_max());
         if reply.is_error() {
-            return;
+            return 0;
         }
         let bytes = reply.bytes();
         let typical_bytes = self.budget.typical_bytes.unwrap_or(0);
         // The estimate rises to the size of a larger reply immediately, but falls by at most 1/64 with each reply.
         self.budget.typical_bytes = Some(bytes.max(typical_bytes - typical_bytes / 64));
         self.server.memory.record_reply_size(bytes);
+        bytes
     }
 
     /// Whether there is memory for the reply of a command.

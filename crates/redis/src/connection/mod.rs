@@ -27,6 +27,7 @@ mod sequence;
 
 use crate::catalogue::table::{Access, Plan};
 use crate::clients::ClientIo;
+use crate::hot_keys::{ExpensiveRequests, LARGE_BYTES, LONG_TIME};
 use crate::protocol::error::CommandError;
 use crate::protocol::reply::Reply;
 use crate::state::clients::Client;
@@ -365,9 +366,16 @@ impl<IO: ClientIo> Connection<'_, IO> {
             let counter = if reply.is_null() { &self.server.metrics.misses } else { &self.server.metrics.hits };
             counter.fetch_add(1, Relaxed);
         }
+        let mut bytes = command.bytes;
         if command.returns_data() {
             // Update the estimate of how much memory the next replies need.
-            self.observe_reply(reply);
+            bytes += self.observe_reply(reply);
+        }
+        if bytes >= LARGE_BYTES || (duration >= LONG_TIME && command.can_do_much_work()) {
+            let is_transaction = command.plan == Plan::Program || command.transaction.is_some();
+            let describe = if is_transaction { ExpensiveRequests::of_transaction } else { ExpensiveRequests::new };
+            let request = describe(spec.name, self.client.sender(), &command.observation(duration, reply));
+            self.server.hot_keys.record_expensive(request);
         }
     }
 

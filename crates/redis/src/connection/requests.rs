@@ -151,7 +151,7 @@ impl<IO: ClientIo> Connection<'_, IO> {
     /// use channels.
     fn user_if_needed(&self, spec: &Spec) -> Option<Arc<User>> {
         // `Access::All` marks commands such as KEYS, which access keys that are not among their arguments.
-        let lists_names = spec.access == Access::All || matches!(spec.id, Id::Cluster | Id::Hotkeys);
+        let lists_names = spec.access == Access::All || matches!(spec.id, Id::Cluster | Id::Hotkeys | Id::Latency);
         if lists_names || matches!(spec.group, "scripting" | "pubsub") { self.session.user.clone() } else { None }
     }
 

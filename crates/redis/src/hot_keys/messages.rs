@@ -50,6 +50,49 @@ pub struct KeyUsage {
     pub usage: Usage,
 }
 
+/// The client that has sent a request.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Sender {
+    /// The user as which it has logged in.
+    #[prost(string, tag = "1")]
+    pub user: String,
+    /// Its IP address, if that is known.
+    #[prost(string, tag = "2")]
+    pub address: String,
+    /// The name from `CLIENT SETNAME`, if it has set one.
+    #[prost(string, tag = "3")]
+    pub name: String,
+}
+
+/// The large or long requests with one command from one sender.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct ExpensiveRequests {
+    /// The name of the command, in upper case.
+    #[prost(string, tag = "1")]
+    pub command: String,
+    /// Their client.
+    #[prost(message, required, tag = "2")]
+    pub sender: Sender,
+    /// The first stored key of one of the most expensive ones.
+    #[prost(bytes = "bytes", optional, tag = "3")]
+    pub key: Option<Bytes>,
+    /// Their number.
+    #[prost(uint64, tag = "4")]
+    pub count: u64,
+    /// Their total size, with their replies.
+    #[prost(uint64, tag = "5")]
+    pub bytes: u64,
+    /// Their total duration.
+    #[prost(uint64, tag = "6")]
+    pub micros: u64,
+    /// The highest number of hash slots that one of them has locked for the keys that it named.
+    #[prost(uint64, tag = "7")]
+    pub slots: u64,
+    /// Whether they are large. Requests that are only long have an entry of their own, because they may be the victims of the large ones.
+    #[prost(bool, tag = "8")]
+    pub is_large: bool,
+}
+
 /// The arguments of `HOTKEYS START`. Of two sessions, the one with the greater settings wins.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, prost::Message)]
 pub(crate) struct Settings {
@@ -107,4 +150,7 @@ pub(crate) struct Report {
     pub(crate) settings: Option<Settings>,
     #[prost(bool, tag = "6")]
     pub(crate) is_active: bool,
+    /// For `Recent`. Version 0.10.0 and earlier report none.
+    #[prost(message, repeated, tag = "7")]
+    pub(crate) expensive: Vec<ExpensiveRequests>,
 }

@@ -1,17 +1,20 @@
 //! Finds the keys with the most requests. Each node samples the requests of its own clients, and a query sums the samples of all nodes.
 //!
-//! Nodes always keep their `recent` samples. `HOTKEYS START` also begins a `session`, with its own period and sample ratio.
+//! Nodes always keep their `recent` samples, and all their `expensive` requests. `HOTKEYS START` also begins a `session`, with its own period and sample ratio.
 
+mod expensive;
 mod messages;
 mod recent;
 mod session;
 mod top_keys;
 
-pub use messages::{KeyUsage, Usage};
+pub use expensive::{LARGE_BYTES, LONG_TIME};
+pub use messages::{ExpensiveRequests, KeyUsage, Sender, Usage};
 pub(crate) use messages::{Report, Settings};
 pub use recent::Busiest;
 
 use bytes::Bytes;
+use expensive::Expensive;
 use futures::future::BoxFuture;
 use messages::{Action, Request};
 use parking_lot::Mutex;
@@ -64,6 +67,7 @@ pub struct HotKeys {
     ask_peers: AskPeers,
     requests: AtomicU64,
     recent: Mutex<Recent>,
+    expensive: Mutex<Expensive>,
     session: Mutex<Option<Session>>,
     /// Set at least while the session is active.
     may_have_session: AtomicBool,
@@ -86,6 +90,7 @@ impl HotKeys {
             ask_peers,
             requests,
             recent: Mutex::new(Recent::new(Instant::now())),
+            expensive: Mutex::new(Expensive::new(Instant::now())),
             session,
             may_have_session,
             busiest,
@@ -99,6 +104,11 @@ impl HotKeys {
         if random.is_multiple_of(SAMPLE_RATIO) || self.may_have_session.load(Relaxed) {
             self.add(&observe(), random);
         }
+    }
+
+    /// Records a request that is [large](LARGE_BYTES) or [long](LONG_TIME).
+    pub fn record_expensive(&self, request: ExpensiveRequests) {
+        self.expensive.lock().add(request, Instant::now());
     }
 
     fn add(&self, observation: &Observation, random: u64) {
@@ -159,7 +169,8 @@ impl HotKeys {
     fn execute(&self, action: Action, settings: Option<Settings>) -> Report {
         let now = Instant::now();
         if action == Action::Recent {
-            return self.recent.lock().report(now);
+            let expensive = self.expensive.lock().report(now);
+            return Report { expensive, ..self.recent.lock().report(now) };
         }
         let mut session = self.session.lock();
         match action {

@@ -1,8 +1,8 @@
 //! The samples of the last five to ten seconds, which every node collects all the time.
 
-use super::messages::{KeyUsage, Report, Usage};
+use super::messages::{ExpensiveRequests, KeyUsage, Report, Usage};
 use super::top_keys::{TopKeys, ranked};
-use super::{Observation, REPORTED_KEYS_MAX};
+use super::{Observation, REPORTED_KEYS_MAX, expensive};
 use std::collections::HashSet;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -31,6 +31,8 @@ pub struct Busiest {
     pub total: Usage,
     /// In descending order of requests.
     pub keys: Vec<KeyUsage>,
+    /// The large and long requests, the most expensive first. These figures are totals of up to a minute.
+    pub expensive: Vec<ExpensiveRequests>,
 }
 
 impl Recent {
@@ -82,6 +84,7 @@ impl Busiest {
             rates
                 .extend(keys.map(|found| KeyUsage { key: found.key.clone(), usage: found.usage.map(per_second) }));
         }
-        Self { nodes: reports.len(), total, keys: ranked(rates.into_iter(), Usage::requests) }
+        let expensive = expensive::ranked(reports.iter().flat_map(|report| report.expensive.iter().cloned()));
+        Self { nodes: reports.len(), total, keys: ranked(rates.into_iter(), Usage::requests), expensive }
     }
 }

@@ -59,6 +59,7 @@ impl Session {
             keys_by_bytes: heaviest(&self.by_bytes, BY_BYTES),
             settings: Some(self.settings),
             is_active: self.is_active(now),
+            expensive: Vec::new(),
         }
     }
 }
@@ -77,5 +78,6 @@ pub(super) fn combine(mut reports: Vec<Report>) -> Option<Report> {
         keys_by_bytes: sum(|report| &report.keys_by_bytes, BY_BYTES),
         settings: Some(settings),
         is_active: reports.iter().any(|report| report.is_active),
+        expensive: Vec::new(),
     })
 }

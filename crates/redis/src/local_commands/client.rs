@@ -141,6 +141,11 @@ pub(crate) async fn append_remote_clients(server: &Server, command: &mut Command
 pub(crate) struct ServerClientLister(pub(crate) Weak<Server>);
 
 impl ClientLister for ServerClientLister {
+    fn users(&self) -> Vec<(std::net::SocketAddr, String)> {
+        let clients = self.0.upgrade().map(|server| server.clients.all()).unwrap_or_default();
+        clients.iter().filter_map(|client| Some((client.endpoints.remote?, client.user()?.name.clone()))).collect()
+    }
+
     fn list(&self, filter: &[Bytes], own_ring_index: u16) -> String {
         let (Some(server), Ok(filter)) = (self.0.upgrade(), ClientFilter::parse(filter, UNUSED_ERROR_TEXT)) else {
             return String::new();

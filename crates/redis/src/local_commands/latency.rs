@@ -1,12 +1,25 @@
-//! `LATENCY`: command latencies on this node. There is no latency monitor, so `LATEST` and `HISTORY` are always empty, as they are
+//! `LATENCY`: command latencies on this node, and a diagnosis of the whole cluster. There is no latency monitor, so `LATEST` and `HISTORY` are always empty, as they are
 //! by default in Redis.
 
 use crate::catalogue::help;
 use crate::clients::statistics::{BUCKET_MICROS, CommandStats};
-use crate::protocol::error::{CommandError, excerpt};
+use crate::protocol::error::CommandError;
 use crate::protocol::reply::Reply;
 use crate::state::server::Server;
+use crate::users::user::User;
 use bytes::Bytes;
+
+/// Whether the command is `LATENCY DOCTOR`, which queries the other nodes.
+pub(crate) fn is_doctor(arguments: &[Bytes]) -> bool {
+    matches!(arguments, [_, subcommand] if subcommand.eq_ignore_ascii_case(b"doctor"))
+}
+
+/// `LATENCY DOCTOR`
+pub(crate) async fn doctor(server: &Server, user: Option<&User>) -> Reply {
+    let nobody = User::without_permissions(String::new());
+    let text = server.store.diagnose_latency(user.unwrap_or(&nobody)).await;
+    Reply::verbatim(text)
+}
 
 /// `LATENCY HISTOGRAM [command …] | LATEST | HISTORY event | RESET [event …]`
 pub(crate) fn answer(server: &Server, arguments: &[Bytes]) -> Result<Reply, CommandError> {
@@ -22,8 +35,8 @@ pub(crate) fn answer(server: &Server, arguments: &[Bytes]) -> Result<Reply, Comm
         }
         (b"latest", []) | (b"history", [_]) => Ok(Reply::Array(Vec::new())),
         (b"reset", _) => Ok(Reply::Integer(0)),
-        (b"doctor" | b"graph", _) => Err(CommandError::Unsupported {
-            command: format!("latency {}", excerpt(arguments.get(1)).to_ascii_lowercase()),
+        (b"graph", _) => Err(CommandError::Unsupported {
+            command: String::from("latency graph"),
             reason: "is not available: /metrics has histograms for every command",
         }),
         // `LATENCY HELP`, or an error for an unknown subcommand.

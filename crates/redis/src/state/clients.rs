@@ -3,6 +3,7 @@
 use crate::broker::Mailbox;
 use crate::clients::Endpoints;
 use crate::clients::connection_limiter::ConnectionPermit;
+use crate::hot_keys::Sender;
 use crate::users::acl::Login;
 use crate::users::user::User;
 use parking_lot::Mutex;
@@ -226,6 +227,20 @@ impl Clients {
 }
 
 impl Client {
+    /// Describes the client for reports about its requests.
+    pub(crate) fn sender(&self) -> Sender {
+        const NAME_CHARACTERS_MAX: usize = 100;
+        Sender {
+            user: self.user().map(|user| user.name.clone()).unwrap_or_default(),
+            address: self
+                .endpoints
+                .remote
+                .map(|remote| remote.ip().to_canonical().to_string())
+                .unwrap_or_default(),
+            name: self.names.lock().name.chars().take(NAME_CHARACTERS_MAX).collect(),
+        }
+    }
+
     /// Makes the connection stop reading requests, answer those that it has read, and close.
     pub(crate) fn stop(&self) {
         self.stop.store(true, SeqCst);

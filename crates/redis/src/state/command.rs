@@ -167,6 +167,16 @@ impl Command {
         observation
     }
 
+    /// Whether the command may be long because of its own work, and not only because it has waited.
+    pub(crate) fn can_do_much_work(&self) -> bool {
+        let uses_data = self.spec.access != Access::None || self.transaction.is_some();
+        let is_plain_write = match self.spec.id {
+            Id::Del => self.arguments.len() == 2,
+            id => matches!(id, Id::Set | Id::Setex | Id::Psetex),
+        };
+        uses_data && !self.spec.fast && !is_plain_write && self.plan != Plan::Blocking
+    }
+
     /// Takes the reply of an executed command.
     pub(crate) fn take_reply(&mut self) -> Reply {
         self.outcome.take().map_or(Reply::Null, |outcome| outcome.unwrap_or_else(Reply::from))

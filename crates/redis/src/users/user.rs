@@ -18,6 +18,7 @@ use crate::protocol::error::CommandError;
 use crate::protocol::parse::integer;
 use crate::protocol::reply::Reply;
 use crate::protocol::unsupported;
+use crate::store::Viewer;
 use bytes::Bytes;
 use sha2::{Digest, Sha256};
 use std::sync::{Arc, LazyLock};
@@ -48,6 +49,17 @@ pub struct User {
     pub(crate) databases: u16,
     /// Only the operator assigns users to tenants. No ACL rule does.
     pub(crate) tenant: Arc<Tenant>,
+}
+
+impl Viewer for User {
+    fn may_see_key(&self, stored_key: &Bytes) -> bool {
+        self.may_list_stored(stored_key)
+    }
+
+    fn may_see_clients_of(&self, user: &str) -> bool {
+        let client_list = [Bytes::from_static(b"client"), Bytes::from_static(b"list")];
+        user == self.name || (self.tenant.name.is_empty() && self.authorize(&client_list).is_ok())
+    }
 }
 
 const ALL_DATABASES: u16 = u16::MAX >> (u16::BITS - Database::COUNT as u32);
@@ -290,6 +302,12 @@ impl User {
     #[must_use]
     pub fn may_list_stored(&self, stored_key: &Bytes) -> bool {
         self.commands[Id::Scan as usize].command && self.may_read_stored(stored_key)
+    }
+
+    /// Returns the login name.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        &self.name
     }
 
     /// Whether the user may read a stored key, in its database.

@@ -385,6 +385,10 @@ impl KeyValue for MemoryStore {
         self.broker.subscribers(subscription, &names, &tenant, &[]).into_iter().collect()
     }
 
+    async fn diagnose_latency(&self, _: &dyn annulus_redis::store::Viewer) -> String {
+        String::from("This store has no nodes.\n")
+    }
+
     fn hot_keys(&self) -> &Arc<HotKeys> {
         &self.hot_keys
     }

@@ -17,6 +17,7 @@ use crate::replica::NodeId;
 use annulus_proto::uuid_from;
 use annulus_proto::v1::{Frame, Hello, Read, Reply, Request, Standing, request::Operation};
 use annulus_store::config::Limits;
+use annulus_store::histogram::Histogram;
 use bytes::Bytes;
 use dynamo::preference::MemberIndex;
 use dynamo::ring::Member;
@@ -95,6 +96,9 @@ pub struct Peer {
     pub(super) delay_ms: AtomicU32,
     pub(super) is_saturated: AtomicBool,
     pub(super) measurements: parking_lot::Mutex<Measurements>,
+    pub(super) round_trips: Histogram,
+    /// The number of samples in which this node has marked the peer.
+    pub(super) marked_samples: AtomicU32,
     clock: PeerClock,
     /// While no stream is open, requests wait for one until this time.
     connect_deadline: parking_lot::Mutex<Instant>,
@@ -131,6 +135,8 @@ impl Peer {
             delay_ms: AtomicU32::new(0),
             is_saturated: AtomicBool::new(false),
             measurements: parking_lot::Mutex::default(),
+            round_trips: Histogram::default(),
+            marked_samples: AtomicU32::new(0),
             clock: PeerClock::default(),
             connect_deadline: parking_lot::Mutex::new(Instant::now() + FIRST_CONNECT_WAIT_MAX),
             probe: Probe::default(),
@@ -611,7 +617,10 @@ async fn receive_frames<R: AsyncRead + Unpin>(
         let mut replies = std::mem::take(&mut frame.replies).into_iter();
         let reply_time = replies.next().and_then(|first| peer.dispatch_reply(first));
         replies.for_each(|reply| _ = peer.dispatch_reply(reply));
-        peer.measurements.lock().record_frame(&frame, reply_time);
+        if let Some(round_trip) = peer.measurements.lock().record_frame(&frame, reply_time) {
+            peer.round_trips.record(round_trip);
+            peers.round_trips.record(round_trip);
+        }
         if frame.leaving && peer.pending.len() == 0 {
             return Err(StreamError::ShutDown);
         }

@@ -187,6 +187,7 @@ fn random_frame(rng: &mut FuzzRng) -> Frame {
             supports_debts: rng.one_in(2),
             supports_leaving_runs: rng.one_in(2),
             supports_marks: rng.one_in(2),
+            supports_figures: rng.one_in(2),
             run: rng.one_in(2).into(),
             uptime_ms: rng.one_in(2).into(),
         }),

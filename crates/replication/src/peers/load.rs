@@ -4,6 +4,7 @@
 //! *under pressure* if it or several of its peers are saturated: a new node is idle itself, but forwards its requests to the old ones.
 
 use super::Peers;
+use dynamo::fitness::SAMPLE_INTERVAL;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
@@ -55,6 +56,7 @@ impl Load {
             || replica.committer().has_backlog();
         let is_saturated = self.saturated.record(clients.are_active() && has_queue);
         peers.is_saturated.store(is_saturated, Relaxed);
+        peers.saturated_samples.fetch_add(is_saturated.into(), Relaxed);
         let is_under_pressure = is_saturated || peers.saturated_peers() >= SATURATED_PEERS_MIN;
         let execution_time =
             (self.commit_time * COMMITS_PER_REQUEST).clamp(EXECUTION_TIME_MIN, EXECUTION_TIME_MAX);
@@ -64,6 +66,12 @@ impl Load {
 }
 
 impl Peers {
+    /// Returns how long this node has been saturated since it started.
+    #[must_use]
+    pub fn saturated_time(&self) -> Duration {
+        SAMPLE_INTERVAL * self.saturated_samples.load(Relaxed)
+    }
+
     fn saturated_peers(&self) -> usize {
         self.all()
             .iter()

@@ -69,7 +69,9 @@ impl Marker {
         let has_traffic = peers.has_traffic.swap(false, Relaxed);
         self.slowness.record(now, OwnSample { lateness, stall, commit, has_traffic }, &samples);
         self.is_active = has_traffic || self.slowness.peers_to_check().next().is_some();
+        let marked = self.slowness.marked();
         for peer in others {
+            peer.marked_samples.fetch_add(marked.contains(&peer.index).into(), Relaxed);
             peer.measurements.lock().long_round_trip = self.slowness.long_round_trip(peer.index);
         }
         let pace = self.slowness.pace();
@@ -77,7 +79,7 @@ impl Marker {
         peers.busy_ms.store(milliseconds(pace.busy), Relaxed);
         peers.commit_ms.store(pace.commit.map_or(0, |time| milliseconds(time).max(1)), Relaxed);
         let marks = Marks {
-            peers: self.slowness.marked(),
+            peers: marked,
             has_slow_commits: self.slowness.has_slow_commits(),
             // Without a slow link, this would change the standings of a healthy ring to no effect.
             is_overloaded: self.slowness.is_overloaded() && peers.ranking().has_marked_peers(),
@@ -98,6 +100,12 @@ impl Peers {
         if !requests.iter().all(is_sent_while_idle) {
             self.has_traffic.store(true, Relaxed);
         }
+    }
+
+    /// Whether most peers mark this node as slow.
+    #[must_use]
+    pub fn is_slow(&self) -> bool {
+        self.ring.with_current(|installed| installed.me).flatten().is_some_and(|me| self.ranking().is_slow(me))
     }
 
     /// Whether this node is slow, and its sidecars would be better served by the other nodes.

@@ -5,7 +5,10 @@
 
 use super::Peer;
 use annulus_proto::v1::Frame;
+use annulus_store::histogram::Histogram;
+use dynamo::fitness::SAMPLE_INTERVAL;
 use dynamo::slowness::{Pace, PeerSample, RoundTrips};
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 /// A request that was held for longer gives no round trip, because the rates of the two clocks may differ.
@@ -29,6 +32,18 @@ pub(super) struct Measurements {
 }
 
 impl Peer {
+    /// Returns all round trips to the peer.
+    #[must_use]
+    pub fn round_trips(&self) -> &Histogram {
+        &self.round_trips
+    }
+
+    /// Returns for how long this node has marked the peer as slow, in total.
+    #[must_use]
+    pub fn marked_time(&self) -> Duration {
+        SAMPLE_INTERVAL * self.marked_samples.load(Relaxed)
+    }
+
     /// Returns how long the peer may need for a round trip and a commit, judging by its recent ones.
     pub(crate) fn round_time(&self) -> Duration {
         let measurements = self.measurements.lock();
@@ -37,20 +52,20 @@ impl Peer {
 }
 
 impl Measurements {
-    /// Records a frame from the peer. `reply_time` is how long ago the request of its first reply was sent.
-    pub(super) fn record_frame(&mut self, frame: &Frame, reply_time: Option<Duration>) {
+    /// Records a frame from the peer. `reply_time` is how long ago the request of its first reply was sent. Returns the round trip
+    /// that the frame has measured.
+    pub(super) fn record_frame(&mut self, frame: &Frame, reply_time: Option<Duration>) -> Option<Duration> {
         let milliseconds = |count: u32| Duration::from_millis(count.into());
         self.pace = Pace {
             busy: milliseconds(frame.busy_ms),
             commit: (frame.commit_ms > 0).then(|| milliseconds(frame.commit_ms)),
         };
         let held = Duration::from_micros(frame.held_us.into());
-        if let Some(reply_time) = reply_time.filter(|_| !held.is_zero() && held <= HELD_MAX) {
-            let time = reply_time.saturating_sub(held);
-            let round_trips = self.round_trips.get_or_insert(RoundTrips { shortest: time, longest: time });
-            round_trips.shortest = round_trips.shortest.min(time);
-            round_trips.longest = round_trips.longest.max(time);
-        }
+        let time = reply_time.filter(|_| !held.is_zero() && held <= HELD_MAX)?.saturating_sub(held);
+        let round_trips = self.round_trips.get_or_insert(RoundTrips { shortest: time, longest: time });
+        round_trips.shortest = round_trips.shortest.min(time);
+        round_trips.longest = round_trips.longest.max(time);
+        Some(time)
     }
 
     /// Records that a large frame was sent or received.

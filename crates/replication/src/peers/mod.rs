@@ -50,6 +50,7 @@ use crate::ticker::Ticker;
 use annulus_proto::v1::peer_client::PeerClient;
 use annulus_proto::v1::{Failure, SignedRing, Standing, failure, reply, request::Operation};
 use annulus_store::config::Limits;
+use annulus_store::histogram::Histogram;
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use dynamo::preference::MemberIndex;
@@ -96,7 +97,12 @@ pub struct Peers {
     busy_ms: AtomicU32,
     commit_ms: AtomicU32,
     own_marks: Mutex<Marks>,
-    stalls: StallMeter,
+    /// Measures the times in which this process does not run.
+    pub stalls: StallMeter,
+    /// The round trips to all peers, including former ones.
+    pub round_trips: Histogram,
+    /// The number of samples in which this node was saturated.
+    saturated_samples: AtomicU32,
     /// Whether this node has sent or received a request in the current interval of the monitor.
     has_traffic: AtomicBool,
     ranking: ArcSwap<Ranking>,
@@ -183,6 +189,8 @@ impl Peers {
             commit_ms: AtomicU32::new(0),
             own_marks: Mutex::default(),
             stalls,
+            round_trips: Histogram::default(),
+            saturated_samples: AtomicU32::new(0),
             has_traffic: AtomicBool::new(false),
             ranking: ArcSwap::default(),
             leaving: CancellationToken::new(),

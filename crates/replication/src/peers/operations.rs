@@ -148,6 +148,7 @@ fn describe(operation: &Operation) -> Description {
         Op::OccupiedSlots(_) => (Prompt, Other, Flag(|hello| hello.supports_occupied_slots), SMALL_BYTES),
         Op::ListClients(_) => (Prompt, Other, Flag(|hello| hello.supports_list_clients), SMALL_BYTES),
         Op::HotKeys(_) => (Prompt, Other, Flag(|hello| hello.supports_hot_keys), SMALL_BYTES),
+        Op::GetFigures(_) => (Prompt, Other, Flag(|hello| hello.supports_figures), SMALL_BYTES),
         Op::ReadClock(_) => (Prompt, Other, Flag(|hello| hello.supports_read_clock), SMALL_BYTES),
         Op::DelayWrites(_) => (Prompt, Other, DataLevel(DATA_LEVEL_5), SMALL_BYTES),
         Op::GetIdleTimes(_) => (Prompt, Other, DataLevel(DATA_LEVEL_6), SMALL_BYTES),

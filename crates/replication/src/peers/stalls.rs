@@ -2,6 +2,7 @@
 //!
 //! A timer of the runtime cannot tell a stall from a long task. A thread that only sleeps can.
 
+use annulus_store::histogram::Histogram;
 use parking_lot::Mutex;
 use std::sync::{Arc, Weak};
 use std::thread::Thread;
@@ -23,6 +24,7 @@ struct State {
     /// When the thread should wake up. `None` while it is parked.
     due: Option<Instant>,
     longest: Duration,
+    stalls: Arc<Histogram>,
 }
 
 impl StallMeter {
@@ -36,6 +38,12 @@ impl StallMeter {
         let thread =
             std::thread::Builder::new().name(String::from("stall-meter")).spawn(move || measure(&weak))?;
         Ok(Self { state, thread: Some(thread.thread().clone()) })
+    }
+
+    /// Returns the stalls of at least `SLEEP_TIME` that the thread has measured.
+    #[must_use]
+    pub fn stalls(&self) -> Arc<Histogram> {
+        self.state.lock().stalls.clone()
     }
 
     /// Starts or stops measuring. An idle node stops, so that it does not keep waking up.
@@ -71,7 +79,11 @@ impl State {
     /// Returns whether to continue measuring.
     fn record_wakeup(&mut self) -> bool {
         let now = Instant::now();
-        self.longest = self.longest.max(self.due.map_or(Duration::ZERO, |due| now.saturating_duration_since(due)));
+        let stall = self.due.map_or(Duration::ZERO, |due| now.saturating_duration_since(due));
+        self.longest = self.longest.max(stall);
+        if stall >= SLEEP_TIME {
+            self.stalls.record(stall);
+        }
         self.due = self.is_running.then_some(now + SLEEP_TIME);
         self.is_running
     }

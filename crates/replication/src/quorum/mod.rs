@@ -24,6 +24,7 @@ use annulus_store::config::Limits;
 use dynamo::preference::MemberIndex;
 use futures::TryFutureExt;
 use lease_predictor::LeasePredictor;
+use prometheus_client::metrics::counter::Counter;
 use std::future::Future;
 use std::sync::Arc;
 
@@ -36,6 +37,8 @@ pub struct QuorumClient {
     pub(crate) replica: Arc<Replica>,
     pub(crate) peers: Arc<Peers>,
     pub(crate) lease_predictor: LeasePredictor,
+    /// Reads that this node has served under its lease, for its own clients or for a peer.
+    pub lease_reads: Counter,
 }
 
 impl QuorumClient {
@@ -45,7 +48,14 @@ impl QuorumClient {
         replica: Arc<Replica>,
         peers: Arc<Peers>,
     ) -> Self {
-        Self { limits, ring, replica, peers, lease_predictor: LeasePredictor::default() }
+        Self {
+            limits,
+            ring,
+            replica,
+            peers,
+            lease_predictor: LeasePredictor::default(),
+            lease_reads: Counter::default(),
+        }
     }
 
     /// Returns the ring that this node currently uses.

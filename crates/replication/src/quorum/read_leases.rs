@@ -49,7 +49,9 @@ impl QuorumClient {
         {
             self.request_lease(grantor);
         }
-        status != LeaseStatus::Missing
+        let has_lease = status != LeaseStatus::Missing;
+        self.lease_reads.inc_by(has_lease.into());
+        has_lease
     }
 
     /// Records a lease miss: a read has to query `grantor`, because this node has no lease from it. Requests a lease after

@@ -63,7 +63,7 @@ pub use summary::{
     Counters, DatabaseCounters, Delta, Follower, IndexEntry, IndexState, Leaves, ObjectStats, PRUNE_INTERVAL_MS,
     Position, Section, SlotScan, Summary, Totals,
 };
-pub use table::{Digest, HashedValue, Overlay, Prefetch, Table};
+pub use table::{CacheLookups, Digest, HashedValue, Overlay, Prefetch, Table};
 pub use time::NodeClock;
 pub use timestamps::Timestamper;
 

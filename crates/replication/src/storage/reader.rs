@@ -7,6 +7,7 @@
 
 use super::latency::Latency;
 use annulus_engine::{Engine, EngineError, Keyspace, Page, ScanRange};
+use annulus_store::histogram::Histogram;
 use bytes::Bytes;
 use dynamo::fitness::DELAY_TOLERATED;
 use std::sync::Arc;
@@ -61,6 +62,8 @@ struct Shared {
     /// Whether any read has taken longer than `DELAY_TOLERATED`. From then on, each read is checked for whether it has blocked.
     has_stalled: AtomicBool,
     latency: Latency,
+    /// The reads of single keys that have waited for the disk.
+    disk_reads: Histogram,
     has_queued: AtomicBool,
     /// One runtime for each kind of [`Work`], in the order of its variants. The runtimes serve only as pools of blocking threads.
     /// `None` in simulation tests, where the engine does not block, but reports how long a read would take.
@@ -104,6 +107,7 @@ impl Reader {
             score: AtomicU32::new(SCORE_MAX),
             has_stalled: AtomicBool::new(false),
             latency: Latency::default(),
+            disk_reads: Histogram::default(),
             has_queued: AtomicBool::new(false),
             pools,
         })))
@@ -124,6 +128,12 @@ impl Reader {
     /// Returns the latency of the reads of single keys.
     pub(crate) fn latency(&self) -> &Latency {
         &self.0.latency
+    }
+
+    /// Returns the durations of the reads of single keys that have waited for the disk.
+    #[must_use]
+    pub fn disk_reads(&self) -> &Histogram {
+        &self.0.disk_reads
     }
 
     /// Returns whether a lookup has waited long for a thread since the last call.
@@ -165,6 +175,9 @@ impl Reader {
         let score = self.0.score.load(Relaxed);
         let time = timer.stop();
         let has_blocked = time > SLOW_READ && (waits_before.is_none() || thread_waits() != waits_before);
+        if has_blocked {
+            self.0.disk_reads.record(time);
+        }
         let next = match has_blocked {
             true if time > DELAY_TOLERATED => {
                 self.0.has_stalled.store(true, Relaxed);

@@ -1,6 +1,7 @@
 //! Storage metrics: the duration and size of commits, and disk usage.
 
 use annulus_engine::Engine;
+use annulus_store::histogram;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::counter::{ConstCounter, Counter};
@@ -24,6 +25,8 @@ pub struct StorageStats {
     pub(super) failed: Counter,
     commit_seconds: Histogram,
     batch_changes: Histogram,
+    /// The durations of `commit_seconds`, which cannot be read back.
+    pub commit_times: histogram::Histogram,
 }
 
 impl Default for StorageStats {
@@ -39,6 +42,7 @@ impl Default for StorageStats {
             failed: Counter::default(),
             commit_seconds: doubling_histogram(1e-6),
             batch_changes: doubling_histogram(1.0),
+            commit_times: histogram::Histogram::default(),
         }
     }
 }
@@ -49,6 +53,7 @@ impl StorageStats {
         self.changes.inc_by(changes as u64);
         self.bytes.inc_by(bytes as u64);
         self.commit_seconds.observe(duration.as_secs_f64());
+        self.commit_times.record(duration);
         self.batch_changes.observe(changes as f64);
     }
 }

@@ -14,6 +14,7 @@ use super::replicas::PastRounds;
 use super::round::Shortening;
 use super::{Transactions, unavailable};
 use crate::peers::Peer;
+use crate::quorum::QuorumClient;
 use crate::quorum::codec::decode_error;
 use crate::quorum::replicate::Replication;
 use crate::replica::ReplicaError;
@@ -71,27 +72,27 @@ pub(super) struct Leader<'a> {
 pub(super) struct Prepared(pub(super) Box<Proposer>);
 
 impl Leadership {
-    /// Returns how long to wait before a takeover, if a former leader has just preempted this node.
-    ///
-    /// A former leader needs a ballot of its own to learn the outcome of its last proposal. If it is slow, and the slot is busy, it
-    /// would be preempted every time, and its clients would get `UNCERTAIN`.
-    fn time_for_predecessor(
-        &self,
-        transactions: &Transactions,
-        slot: u16,
-    ) -> Result<Option<Duration>, BallotError> {
-        let quorum = &transactions.quorum;
-        let rival = self.past_rounds.highest_ballot.max(quorum.replica.acceptor.promised(slot)?).actor.node();
-        if rival == quorum.ring.node_id()
-            || self.last_attempt.is_none_or(|attempt| attempt.elapsed() > DUEL_INTERVAL_MAX)
-        {
+    /// Returns the former leader, if it has just preempted this node, which is now the first replica.
+    fn preempting_predecessor(&self, quorum: &QuorumClient, slot: u16) -> Result<Option<Arc<Peer>>, BallotError> {
+        if self.last_attempt.is_none_or(|attempt| attempt.elapsed() > DUEL_INTERVAL_MAX) {
             return Ok(None);
         }
+        let rival = self.past_rounds.highest_ballot.max(quorum.replica.acceptor.promised(slot)?).actor.node();
+        if rival == quorum.ring.node_id() || !leader_of(quorum, slot).is_ok_and(|leader| is_me(quorum, leader)) {
+            return Ok(None);
+        }
+        Ok(quorum.peers.by_node_id(rival))
+    }
+}
+
+/// Gives a former leader the time to learn the outcome of its last proposal, for which it needs a ballot of its own. If it is slow,
+/// and the slot is busy, it would otherwise be preempted every time, and its clients would get `UNCERTAIN`.
+async fn wait_for_predecessor(predecessor: Arc<Peer>, wait_max: Duration) {
+    for _ in 0..ROUNDS_TO_FINISH {
         // The senders of a sick leader do not wait for it, and resend their transactions.
-        let predecessor = quorum.peers.by_node_id(rival).filter(|peer| peer.is_up() && !peer.is_unfit());
-        let predecessor =
-            predecessor.filter(|_| leader_of(quorum, slot).is_ok_and(|leader| is_me(quorum, leader)));
-        Ok(predecessor.map(|peer| (peer.round_time() * ROUNDS_TO_FINISH).min(quorum.limits.replica_timeout)))
+        if predecessor.is_up() && !predecessor.is_unfit() {
+            sleep(predecessor.round_time().min(wait_max / ROUNDS_TO_FINISH)).await;
+        }
     }
 }
 
@@ -152,8 +153,8 @@ impl<'a> Leader<'a> {
         let replica = &transactions.quorum.replica;
         // Load the slot's Paxos state into the cache.
         replica.acceptor.prefetch_record(placement.slot).await;
-        if let Some(wait) = leadership.time_for_predecessor(transactions, placement.slot)? {
-            Box::pin(sleep(wait)).await;
+        if let Some(predecessor) = leadership.preempting_predecessor(&transactions.quorum, placement.slot)? {
+            Box::pin(wait_for_predecessor(predecessor, transactions.quorum.limits.replica_timeout)).await;
         }
         leadership.last_attempt = Some(Instant::now());
         let mark = replica.committer().wait_for_rollbacks().await;
@@ -173,6 +174,9 @@ impl<'a> Leader<'a> {
             return Ok((leader, None));
         }
         transactions.check_can_lead(placement)?;
+        if promised != BallotNumber::default() && promised.actor.node() != transactions.quorum.ring.node_id() {
+            transactions.statistics.leader_changes.inc();
+        }
         leadership.mark = mark;
         leadership.rewinds = replica.clock.rewind_count();
         let highest = leadership.past_rounds.highest_ballot.max(promised).max(fence.unwrap_or_default());

@@ -47,6 +47,7 @@ use crate::quorum::timestamps::Timestamps;
 use crate::replica::{QueuePosition, ReplicaError};
 use crate::ring_state::InstalledRing;
 use crate::timing::TIME_PER_SLOT;
+use annulus_store::histogram::Histogram;
 use annulus_store::{
     Consistency, ProgramRunner, READ_SET_BYTES_MAX, RequestError, WaitPosition, read_set_bytes, read_set_too_large,
 };
@@ -64,8 +65,10 @@ use prometheus_client::metrics::counter::Counter;
 use queue::Slot;
 use sender::Sender;
 use std::fmt::Display;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
+use std::task::Poll;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
@@ -130,6 +133,12 @@ pub struct Statistics {
     pub retries: Counter,
     /// Intents that this node has resolved while taking over a slot.
     pub resolved_intents: Counter,
+    /// Hash slots that this node has taken over from another leader.
+    pub leader_changes: Counter,
+    /// The times from forwarding a transaction to a leader until its reply.
+    pub leader_waits: Arc<Histogram>,
+    /// The waits of batches for a hash slot that another batch has locked.
+    pub lock_waits: Histogram,
 }
 
 impl Transactions {
@@ -141,7 +150,7 @@ impl Transactions {
             next_ticket: AtomicU64::new(0),
             participants: Participants::default(),
             outcomes: Outcomes::default(),
-            sender: Sender::new(quorum.clone(), statistics.resent.clone()),
+            sender: Sender::new(quorum.clone(), &statistics),
             started: Instant::now(),
             statistics,
             quorum,
@@ -183,7 +192,19 @@ impl Transactions {
 
     /// Waits until this node runs no transaction on a slot, and delays further ones until the result is dropped.
     pub(crate) async fn lock_slot(&self, slot: u16) -> impl Send + '_ {
-        self.slot(slot).lock.lock().await
+        self.time_lock_wait(self.slot(slot).lock.lock()).await
+    }
+
+    /// Acquires a lock, and records the wait if there is one.
+    async fn time_lock_wait<T>(&self, lock: impl Future<Output = T>) -> T {
+        let mut lock = pin!(lock);
+        if let Poll::Ready(guard) = futures::poll!(&mut lock) {
+            return guard;
+        }
+        let started = Instant::now();
+        let guard = lock.await;
+        self.statistics.lock_waits.record(started.elapsed());
+        guard
     }
 
     fn slot(&self, slot: u16) -> &Slot {

@@ -258,7 +258,8 @@ impl Participant<'_> {
                 reply.slots.push(slot_reply(slot, Found::RedirectTo(member.0.into())));
                 continue;
             }
-            let guard = self.ended.run_until_cancelled(transactions.slot(slot).lock.lock_for(self.age)).await;
+            let lock = transactions.time_lock_wait(transactions.slot(slot).lock.lock_for(self.age));
+            let guard = self.ended.run_until_cancelled(lock).await;
             let guard = guard.flatten().ok_or_else(|| Blocked::retry([slot]))?;
             self.slots
                 .insert(slot, HeldSlot { guard, placement, has_ballot: false, unverified: None, prepared: None });

@@ -218,7 +218,7 @@ impl Transactions {
     /// Executes one batch of a slot's queued transactions, and replies to them. After a lost ballot it retries with a higher one,
     /// until the batch times out.
     async fn run_next_batch(self: Arc<Self>, slot: u16) {
-        let mut guard = self.slot(slot).lock.lock().await;
+        let mut guard = self.time_lock_wait(self.slot(slot).lock.lock()).await;
         let requests = self.update_queue(slot, |queue| {
             queue.is_scheduled = false;
             queue.take_batch()

@@ -4,7 +4,7 @@
 use super::exactly_once::id_to_message;
 use super::leaders::{acting_leader_of, lacks_link, may_fail_over};
 use super::request::Reply;
-use super::{Body, Transaction, uncertain};
+use super::{Body, Statistics, Transaction, uncertain};
 use crate::quorum::QuorumClient;
 use crate::quorum::attempt::{AttemptError, reply_not_stored};
 use crate::quorum::timestamps::{TimestampFields, Timestamps};
@@ -12,6 +12,7 @@ use crate::ring_state::InstalledRing;
 use annulus_proto::v1::{Transact, Wait, request::Operation};
 use annulus_proto::{uuid_bytes, v1 as proto};
 use annulus_store::RequestError;
+use annulus_store::histogram::Histogram;
 use bytes::Bytes;
 use dynamo::preference::MemberIndex;
 use dynamo::token::slot;
@@ -42,16 +43,18 @@ pub(super) struct Sender {
     /// For each leader, the transactions whose replies have arrived since the last request to that leader.
     acknowledgements: Mutex<BTreeMap<MemberIndex, Vec<proto::TransactionId>>>,
     resent: Counter,
+    leader_waits: Arc<Histogram>,
 }
 
 impl Sender {
-    pub(super) fn new(quorum: Arc<QuorumClient>, resent: Counter) -> Self {
+    pub(super) fn new(quorum: Arc<QuorumClient>, statistics: &Statistics) -> Self {
         Self {
             quorum,
             id: rand::random(),
             next_sequence: AtomicU64::new(0),
             acknowledgements: Mutex::default(),
-            resent,
+            resent: statistics.resent.clone(),
+            leader_waits: statistics.leader_waits.clone(),
         }
     }
 
@@ -66,10 +69,12 @@ impl Sender {
     ) -> Result<Bytes, AttemptError> {
         let request = self.to_message(transaction, keys, leader);
         let time_limit = transaction.timeout_max(&self.quorum);
+        let sent = Instant::now();
         let coordinated =
-            self.quorum.forward(installed, &[leader], &keys[0], &request, repeatable, time_limit).await?;
+            self.quorum.forward(installed, &[leader], &keys[0], &request, repeatable, time_limit).await;
+        self.leader_waits.record(sent.elapsed());
         // If the leader disconnected before the request was sent, retry with the next leader.
-        coordinated.map(|coordinated| coordinated.outcome).ok_or(AttemptError::Retry)
+        coordinated?.map(|coordinated| coordinated.outcome).ok_or(AttemptError::Retry)
     }
 
     /// Forwards a transaction to `leader`, and resends it if the outcome is unknown. `execute` executes a copy on this node, in case

@@ -61,6 +61,10 @@ impl Caller {
         caller.ok_or_else(|| Status::unauthenticated("the request has no user"))
     }
 
+    pub(super) fn name(&self) -> &str {
+        self.0.name()
+    }
+
     /// Checks that the user may execute this RESP command.
     pub(super) fn authorize(&self, command: &[Bytes]) -> Result<(), Failure> {
         self.0.authorize(command).map_err(|message| Failure::refused(Code::PermissionDenied, message))

@@ -14,7 +14,7 @@ use annulus_proto::v1::{
 use annulus_redis::clients::memory::MemoryReservation;
 use annulus_redis::clients::metrics::FrontEndMetrics;
 use annulus_redis::dataset::{PutError, read_chunked_string};
-use annulus_redis::hot_keys::Observation;
+use annulus_redis::hot_keys::{ExpensiveRequests, LARGE_BYTES, Observation, Sender};
 use annulus_redis::siblings::{self, Page};
 use annulus_redis::store::{Consistency, Found, KeyValue, READ_ONLY, RequestError, Write, Written};
 use bytes::Bytes;
@@ -67,7 +67,7 @@ impl Service {
         let options = consistency(request.quorum)?;
         let bytes_max = (request.bytes_max > 0).then_some(request.bytes_max as usize);
         let response = self.read(&request.key, options, decode_context(&request.after)?, bytes_max).await?;
-        self.sample(&request.key, Access::Read, response.encoded_len(), started);
+        self.sample(caller, &request.key, Access::Read, response.encoded_len(), started);
         Ok(response)
     }
 
@@ -139,7 +139,7 @@ impl Service {
         }
         let options = consistency(request.quorum)?;
         let write = put_write(&request, self.store.now_ms())?;
-        let written = self.write(key, write, options, request.value.len()).await?;
+        let written = self.write(caller, key, write, options, request.value.len()).await?;
         let mut response =
             PutResponse { timestamp: written.timestamp.0, context: written.context.encode(), current: None };
         if request.return_siblings {
@@ -154,7 +154,8 @@ impl Service {
         caller.authorize(&[DEL, request.key.clone()])?;
         self.check_writable()?;
         let options = consistency(request.quorum)?;
-        let written = self.write(&request.key, delete_write(&request)?, options, /* value_bytes */ 0).await?;
+        let written =
+            self.write(caller, &request.key, delete_write(&request)?, options, /* value_bytes */ 0).await?;
         Ok(DeleteResponse { existed: written.existed })
     }
 
@@ -168,6 +169,7 @@ impl Service {
 
     async fn write(
         &self,
+        caller: &Caller,
         key: &Bytes,
         write: Write,
         options: Consistency,
@@ -176,17 +178,24 @@ impl Service {
         let started = Instant::now();
         let written = siblings::write(&*self.store, &to_stored_key(key), write, options).await;
         let written = written.map_err(|error| Failure::of_write(&error))?;
-        self.sample(key, Access::Write, value_bytes, started);
+        self.sample(caller, key, Access::Write, value_bytes, started);
         Ok(written)
     }
 
     /// Counts a successful operation in the samples of hot keys.
-    fn sample(&self, key: &Bytes, access: Access, value_bytes: usize, started: Instant) {
-        self.store.hot_keys().record(|| Observation {
+    fn sample(&self, caller: &Caller, key: &Bytes, access: Access, value_bytes: usize, started: Instant) {
+        let observe = || Observation {
             keys: vec![(to_stored_key(key), access == Access::Write)],
             bytes: key.len() + value_bytes,
             duration: started.elapsed(),
-        });
+        };
+        self.store.hot_keys().record(observe);
+        if value_bytes >= LARGE_BYTES {
+            let sender =
+                Sender { user: caller.name().to_owned(), name: String::from("gRPC"), ..Sender::default() };
+            let command = if access == Access::Write { "put" } else { "get" };
+            self.store.hot_keys().record_expensive(ExpensiveRequests::new(command, sender, &observe()));
+        }
     }
 
     fn describe_ring(&self, caller: &Caller) -> Result<DescribeRingResponse, Failure> {

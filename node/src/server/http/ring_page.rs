@@ -24,6 +24,7 @@ pub(super) fn html() -> axum::response::Html<&'static str> {
         include_str!("page/ring.js"),
         include_str!("page/walk.js"),
         include_str!("page/nodes.js"),
+        include_str!("page/latency.js"),
         include_str!("page/top.js"),
         include_str!("page/main.js"),
         "</script></html>",

@@ -1,16 +1,15 @@
-//! The cluster's busiest keys, for the ring page and `kubectl annulus top`.
+//! The cluster's busiest keys and most expensive requests, for the ring page and `kubectl annulus top`.
 
+use crate::services::printable;
 use annulus_redis::User;
 use annulus_redis::database::Database;
-use annulus_redis::hot_keys::{Busiest, KeyUsage, Usage};
-use annulus_redis::store::Overview;
+use annulus_redis::hot_keys::{Busiest, ExpensiveRequests, KeyUsage, Usage};
+use annulus_redis::store::{Overview, Viewer};
 use bytes::Bytes;
 use dynamo::ring::RingView;
 use serde::Serialize;
 
 const KEYS_MAX: usize = 20;
-/// Longer names are truncated.
-const NAME_BYTES_MAX: usize = 200;
 
 /// All rates are estimates for one second.
 #[derive(Debug, Serialize)]
@@ -20,6 +19,23 @@ pub(super) struct Top {
     members: usize,
     requests: u64,
     keys: Vec<Row>,
+    expensive: Vec<ExpensiveRow>,
+}
+
+/// The large or long requests with one command from one client, in the last 30 to 60 seconds.
+#[derive(Debug, Serialize)]
+struct ExpensiveRow {
+    command: String,
+    /// Its name, address and user.
+    client: String,
+    /// One of their keys, if the user may see it.
+    key: Option<String>,
+    database: u8,
+    count: u64,
+    mean_bytes: u64,
+    mean_micros: u64,
+    /// The highest number of hash slots that one of them has locked.
+    slots: u64,
 }
 
 #[derive(Debug, Serialize)]
@@ -34,7 +50,7 @@ struct Row {
 }
 
 impl Top {
-    /// Lists the busiest keys that the user may list and read.
+    /// Lists the busiest keys that the user may list and read, and the expensive requests of the clients that it may see.
     pub(super) fn new(busiest: &Busiest, user: &User, view: Option<&RingView>, overview: &Overview) -> Self {
         let row = |KeyUsage { key: stored_key, usage: Usage { reads, writes, bytes, .. } }: KeyUsage| {
             let (database, key) = Database::decode_key(&stored_key);
@@ -42,11 +58,32 @@ impl Top {
             Row { key: printable(&key), database: database.number(), reads, writes, bytes, node }
         };
         let readable = busiest.keys.iter().filter(|found| user.may_list_stored(&found.key));
+        let visible = busiest.expensive.iter().filter(|requests| user.may_see_clients_of(&requests.sender.user));
         Self {
             reporting: busiest.nodes,
             members: view.map_or(0, |view| view.ring().members.len()),
             requests: busiest.total.requests(),
             keys: readable.take(KEYS_MAX).cloned().map(row).collect(),
+            expensive: visible.map(|requests| ExpensiveRow::new(requests, user)).collect(),
+        }
+    }
+}
+
+impl ExpensiveRow {
+    fn new(requests: &ExpensiveRequests, user: &User) -> Self {
+        let ExpensiveRequests { command, sender, key, count, bytes, micros, slots, .. } = requests;
+        let (database, key) = key.as_ref().filter(|key| user.may_see_key(key)).map(Database::decode_key).unzip();
+        let client =
+            [&sender.name, &sender.address, &format!("({})", sender.user)].map(|part| printable(part.as_bytes()));
+        Self {
+            command: command.clone(),
+            client: Vec::from_iter(client.into_iter().filter(|part| !part.is_empty())).join(" "),
+            key: key.map(|key| printable(&key)),
+            database: database.unwrap_or_default().number(),
+            count: *count,
+            mean_bytes: bytes / count.max(&1),
+            mean_micros: micros / count.max(&1),
+            slots: *slots,
         }
     }
 }
@@ -55,26 +92,4 @@ fn first_replica(view: &RingView, overview: &Overview, stored_key: &Bytes) -> Op
     let placement = view.placement(view.partition(view.token(stored_key)))?;
     let is_up = |index| view.member(index).is_some_and(|member| !overview.unreachable.contains(&member.name));
     Some(view.member(overview.ranking.first(&placement.preference, is_up)?)?.name.clone())
-}
-
-/// Escapes what is not printable text, so that a key's name cannot control a terminal.
-fn printable(key: &[u8]) -> String {
-    let mut text = String::new();
-    for chunk in key[..key.len().min(NAME_BYTES_MAX)].utf8_chunks() {
-        for character in chunk.valid().chars() {
-            match character {
-                '"' | '\'' => text.push(character),
-                _ => text.extend(character.escape_debug()),
-            }
-        }
-        text.extend(chunk.invalid().escape_ascii().map(char::from));
-    }
-    text + if key.len() > NAME_BYTES_MAX { "…" } else { "" }
-}
-
-#[test]
-fn names_are_escaped_and_truncated() {
-    assert_eq!(printable("user:\"é\"".as_bytes()), "user:\"é\"");
-    assert_eq!(printable(b"\x1b[2J\n\xff"), r"\u{1b}[2J\n\xff");
-    assert_eq!(printable(&[b'a'; 1000]), "a".repeat(NAME_BYTES_MAX) + "…");
 }

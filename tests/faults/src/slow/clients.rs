@@ -10,8 +10,10 @@ use std::time::{Duration, Instant};
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a client waits after an error.
 const ERROR_DELAY: Duration = Duration::from_millis(50);
-/// Takes some tens of milliseconds.
-const LONG_SCRIPT: &str = "for i = 1, 2000000 do end return redis.call('INCR', KEYS[1])";
+/// Takes about a tenth of a second.
+const LONG_SCRIPT: &str = "for i = 1, 10000000 do end return redis.call('INCR', KEYS[1])";
+
+const WIDE_SCRIPT: &str = "for _, key in ipairs(KEYS) do redis.call('INCR', key) end return 0";
 
 /// What a client sends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,6 +22,8 @@ pub enum Command {
     Set,
     Incr,
     LongScript,
+    /// Increments the counters of all tags.
+    WideScript,
 }
 
 /// The data that clients use.
@@ -75,12 +79,19 @@ impl Keys {
 
     fn request(&self, command: Command, tag: usize) -> Vec<u8> {
         let kind = if matches!(command, Command::Get | Command::Set) { "string" } else { "counter" };
-        let key = format!("{kind}:{{{}}}", self.tags[tag]);
-        let arguments: &[&str] = match command {
-            Command::Get => &["GET", &key],
-            Command::Set => &["SET", &key, &self.value],
-            Command::Incr => &["INCR", &key],
-            Command::LongScript => &["EVAL", LONG_SCRIPT, "1", &key],
+        let name = |tag| format!("{kind}:{{{tag}}}");
+        let key = name(&self.tags[tag]);
+        let all_keys =
+            if command == Command::WideScript { self.tags.iter().map(name).collect() } else { Vec::new() };
+        let count = all_keys.len().to_string();
+        let arguments: Vec<&str> = match command {
+            Command::Get => vec!["GET", &key],
+            Command::Set => vec!["SET", &key, &self.value],
+            Command::Incr => vec!["INCR", &key],
+            Command::LongScript => vec!["EVAL", LONG_SCRIPT, "1", &key],
+            Command::WideScript => {
+                ["EVAL", WIDE_SCRIPT, &count].into_iter().chain(all_keys.iter().map(String::as_str)).collect()
+            }
         };
         let mut request = format!("*{}\r\n", arguments.len());
         for argument in arguments {

@@ -1,7 +1,7 @@
 //! Measures the harm of *slow* nodes and links, and the cost of avoiding them. Times are only reported. A row fails if a request does.
 
-mod clients;
-mod faults;
+pub mod clients;
+pub mod faults;
 mod latency;
 mod throughput;
 

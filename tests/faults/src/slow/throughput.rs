@@ -2,9 +2,8 @@
 
 use super::clients::{Client, Command, Keys, Load, Request};
 use super::faults::{Fault, MAIN_FAULTS, SLOW_NODE};
-use crate::sandbox;
 use crate::shimmed_ring::{Ring, address};
-use annulus_tests::ring::{check_logs, node_binary};
+use annulus_tests::ring::check_logs;
 use anyhow::Context;
 use nix::sys::signal::Signal;
 use std::str::FromStr;
@@ -129,10 +128,7 @@ impl Row {
     async fn disturb(self, ring: &Ring, end: Instant) -> anyhow::Result<()> {
         match self {
             Self::Faulty(fault) => fault.inject(ring, end.into()).await?,
-            Self::ScaleOut => {
-                let program = node_binary()?;
-                sandbox::run(&program.to_string_lossy(), &["dev", "scale", "5", "--no-wait", "--dir", "."])?;
-            }
+            Self::ScaleOut => ring.scale(5)?,
             Self::Restarts => {
                 for node in (0..NODES).cycle().take_while(|_| Instant::now() + RESTART_INTERVAL < end) {
                     ring.signal(node..node + 1, Signal::SIGTERM)?;

@@ -9,7 +9,7 @@
 use crate::catalogue::events::is_plain_write;
 use crate::catalogue::table::{Access, Id, Plan, Spec};
 use crate::commands::{annulus, slot_keys, streams};
-use crate::local_commands::config;
+use crate::local_commands::{config, latency};
 use bytes::Bytes;
 
 /// Returns the execution plan for a command with these arguments. `spec` is the command's entry in the command table, which has
@@ -21,6 +21,7 @@ pub(in crate::connection) fn plan(spec: &Spec, arguments: &[Bytes]) -> Plan {
         Id::Cluster if slot_keys::is_key_query(arguments) => Plan::PerKey,
         // `notify-keyspace-events`, the only cluster-wide setting, is read and written through the store.
         Id::Config if config::is_cluster_wide(arguments) => Plan::PerKey,
+        Id::Latency if latency::is_doctor(arguments) => Plan::PerKey,
         Id::Msetex if !is_plain_write(spec.id, arguments) => Plan::Program,
         Id::Xread if !has_block_option() => Plan::PerKey,
         Id::Xreadgroup if !has_block_option() => Plan::Program,

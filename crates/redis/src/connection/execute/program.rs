@@ -126,7 +126,7 @@ pub(super) async fn run_commands(
     let is_deferred_publish =
         |command: &Command| !has_script && matches!(command.spec.id, Id::Publish | Id::Spublish);
     for command in commands.iter_mut().filter(|command| command.outcome.is_none()) {
-        if loads_code(command) || matches!(command.spec.id, Id::Pubsub | Id::Cluster | Id::Config | Id::Hotkeys) {
+        if loads_code(command) || is_about_cluster(command) {
             // These commands touch no key of the transaction, so `run_per_key` executes them outside it. They run before the
             // program, so that the program's commands can use a script that SCRIPT or FUNCTION loads.
             command.outcome = Some(run_per_key(server, command).await);
@@ -346,4 +346,9 @@ pub(super) async fn are_unchanged(server: &Server, watched: &[WatchedKey]) -> Re
         }
     }
     Ok(true)
+}
+
+/// Whether a command queries or configures all nodes.
+fn is_about_cluster(command: &Command) -> bool {
+    matches!(command.spec.id, Id::Pubsub | Id::Cluster | Id::Config | Id::Hotkeys | Id::Latency)
 }

@@ -159,6 +159,10 @@ impl KeyValue for TransactionStore {
         unimplemented!()
     }
 
+    async fn diagnose_latency(&self, _: &dyn crate::store::Viewer) -> String {
+        unimplemented!()
+    }
+
     fn hot_keys(&self) -> &Arc<HotKeys> {
         unimplemented!()
     }

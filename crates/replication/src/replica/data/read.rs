@@ -6,7 +6,7 @@
 use super::ObjectStore;
 use crate::replica::error::ReplicaError;
 use crate::replica::storage_key::{storage_key, temporary_key};
-use crate::replica::table::{Digest, HashedValue, Prefetch};
+use crate::replica::table::{CacheLookups, Digest, HashedValue, Prefetch};
 use crate::storage::EngineError;
 use bytes::Bytes;
 use dynamo::object::Object;
@@ -57,6 +57,12 @@ impl ObjectStore {
     /// Fails if the engine cannot be read.
     pub fn digest(&self, storage_key: &[u8]) -> Result<Option<Digest>, EngineError> {
         self.table.digest(storage_key)
+    }
+
+    /// Returns the lookups in the cache of objects since the node started.
+    #[must_use]
+    pub fn cache_lookups(&self) -> CacheLookups {
+        self.table.overlay.lookups()
     }
 
     /// Returns whether reading the key might block on the disk unless it is prefetched.

@@ -64,6 +64,15 @@ struct Shard {
     cached_bytes_max: usize,
     /// Number of changes whose commit has finished, successfully or not.
     finished_changes: u64,
+    lookups: CacheLookups,
+}
+
+/// How many reads have found their key in memory, and how many had to ask the engine.
+#[derive(Clone, Copy, Debug, Default)]
+#[allow(missing_docs, reason = "the type describes its fields")]
+pub struct CacheLookups {
+    pub hits: u64,
+    pub misses: u64,
 }
 
 /// A value with its precomputed hash, so that comparing replicas and updating anti-entropy checksums need not read the value,
@@ -134,7 +143,14 @@ impl Shard {
         );
         let pending = HashMap::default();
         let digests = Digests::new(cache_bytes);
-        Self { pending, cache, digests, cached_bytes_max: cache_bytes / 4, finished_changes: 0 }
+        Self {
+            pending,
+            cache,
+            digests,
+            cached_bytes_max: cache_bytes / 4,
+            finished_changes: 0,
+            lookups: CacheLookups::default(),
+        }
     }
 
     /// Whether a key is certain to have the same committed value as when `finished_changes` was `finished_before`, and no pending one.
@@ -237,6 +253,16 @@ impl Overlay {
         self.shards.iter().any(|shard| !shard.lock().pending.is_empty())
     }
 
+    /// Returns the lookups since the node started.
+    #[must_use]
+    pub fn lookups(&self) -> CacheLookups {
+        let of_shards = self.shards.iter().map(|shard| shard.lock().lookups);
+        of_shards.fold(CacheLookups::default(), |sum, more| CacheLookups {
+            hits: sum.hits + more.hits,
+            misses: sum.misses + more.misses,
+        })
+    }
+
     /// Blocks until every change that was being computed at the time of the call is in the commit queue.
     pub fn fence(&self) {
         for shard in &self.shards {
@@ -291,10 +317,12 @@ impl Table {
     pub fn read(&self, key: &[u8]) -> Result<Option<HashedValue>, EngineError> {
         let shard = self.overlay.shard(key);
         let (finished_before, hash, cached_bytes_max) = {
-            let shard = shard.lock();
+            let mut shard = shard.lock();
             if let Some(hashed) = shard.get(key) {
+                shard.lookups.hits += 1;
                 return Ok(hashed);
             }
+            shard.lookups.misses += 1;
             (shard.finished_changes, shard.hash(key).flatten(), shard.cached_bytes_max)
         };
         let Some(value) = self.reader.get(self.overlay.space, key)? else {

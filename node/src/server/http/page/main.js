@@ -1,6 +1,7 @@
 // Polls the node, and handles the user's input.
 
 const POLL_INTERVAL_MS = 1000;
+const LATENCY_POLL_INTERVAL_MS = 3000;
 const HIDDEN_POLL_INTERVAL_MS = 8000;
 const REQUEST_TIMEOUT_MS = 10000;
 
@@ -64,6 +65,7 @@ async function poll() {
     drawHeadline(summarize(ring, recentSamples));
     drawFacts(ring, recentSamples);
     if (busiest) drawTop(busiest);
+    drawExpensive(busiest?.expensive ?? []);
     draw();
     select("main").classList.remove("stale");
   } catch (error) {
@@ -71,6 +73,13 @@ async function poll() {
     select("main").classList.add("stale");
   }
   setTimeout(poll, document.hidden ? HIDDEN_POLL_INTERVAL_MS : POLL_INTERVAL_MS);
+}
+
+/** Polls separately, because a diagnosis waits for the nodes that do not respond. */
+async function pollLatency() {
+  // During an upgrade, the request may reach a node without a diagnosis.
+  await request("/ui/doctor.json").then(drawLatency, () => (select("#latency").hidden = true));
+  setTimeout(pollLatency, document.hidden ? HIDDEN_POLL_INTERVAL_MS : LATENCY_POLL_INTERVAL_MS);
 }
 
 keyInput.addEventListener("input", () => lookUp().then(draw));
@@ -95,3 +104,4 @@ select("#members").addEventListener("click", ({ target }) => {
 });
 
 poll();
+pollLatency();

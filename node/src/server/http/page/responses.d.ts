@@ -1,4 +1,4 @@
-// The node's JSON responses. ring_page.rs, walk.rs and top.rs describe the fields. Members are referred to by their position in `members`.
+// The node's JSON responses. ring_page.rs, walk.rs, top.rs and the doctor describe the fields. Members are referred to by their position in `members`.
 
 interface Ring {
   node: string;
@@ -60,4 +60,29 @@ interface BusiestKeys {
   members: number;
   requests: number;
   keys: { key: string; database: number; reads: number; writes: number; bytes: number; node: string | null }[];
+  expensive?: ExpensiveRequests[];
+}
+
+interface ExpensiveRequests {
+  command: string;
+  client: string;
+  key: string | null;
+  database: number;
+  count: number;
+  mean_bytes: number;
+  mean_micros: number;
+  slots: number;
+}
+
+interface Diagnosis {
+  findings: string[];
+  summary: string;
+  nodes: string[];
+  round_trips: (Link | null)[][];
+}
+
+interface Link {
+  mean_micros: number;
+  p99_micros: number;
+  is_marked: boolean;
 }
