@@ -18,7 +18,7 @@ pub(crate) struct Catalog {
 }
 
 impl Catalog {
-    /// Reads a directory. Unless it `lists_files`, it has only the summary of each archive.
+    /// Reads a backup directory. If `lists_files` is false, reads only the summary of each archive.
     pub(crate) async fn read(directory: &Location, lists_files: bool, now_ms: u64) -> Result<Self, Error> {
         let mut archives = Vec::new();
         let mut unreadable_archives = Vec::new();
@@ -57,7 +57,8 @@ impl Catalog {
         let modified = rfc3339(modified_ms);
         let end = rfc3339(newest.end_ms());
         match newest.backups.first() {
-            // A manifest has only whole seconds, so the files decide within the same second.
+            // A manifest records only whole seconds. Within the same second, compare the modification times of the
+            // two backups' files.
             Some(other) if modified == end && other.started_at == end => {
                 Ok(modified_ms >= directory.child(&other.name).last_modified_ms().await?)
             }

@@ -116,7 +116,7 @@ pub async fn create(
     let taken_over = Promotion::find(destination, [data, cluster_uid]).await?;
     let is_replaced = taken_over.is_some();
     progress.update(|report| (report.name, report.taken_over) = (name.clone(), taken_over));
-    // Write the mark first, because backups are likely to fail after a data loss.
+    // Mark the last backup from before a data loss first, because this backup is likely to fail after a loss.
     let before_loss = options.before_loss.as_deref();
     if let Err(error) = mark_before_loss(destination, cluster_uid, before_loss).await {
         tracing::warn!(%error, "cannot mark the last backup from before the data loss");

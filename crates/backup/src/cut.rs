@@ -105,7 +105,9 @@ pub(crate) async fn take(reader: &Reader) -> Result<Option<Snapshots>, Error> {
     Ok(None)
 }
 
-/// A member outside a causal cut may have stored a hint since it was polled. The backup reads more replicas for that, or is not causal.
+/// Allows for hints that a member outside a causal cut may have stored since it was polled. The backup assumes
+/// that such a member holds hints for any other, and so reads more replicas. If `members` are too few for that,
+/// the cut is marked as not causal instead.
 fn allow_for_late_hints(mut snapshots: Snapshots, members: &Members) -> Snapshots {
     let mut cautious = snapshots.clone();
     for member in snapshots.view.ring().members.iter().filter(|member| !members.contains(&member.index)) {
@@ -222,7 +224,8 @@ impl<F: Fn(&Members) -> bool> Plan<'_, F> {
         gather_within(timeout, members, request, |replies| (self.is_enough)(&members_of(replies))).await
     }
 
-    /// Returns enough members whose snapshots were all taken before any of their holds expired. `sent` is when they were requested.
+    /// Returns the members that form a causal cut: all their snapshots were taken before any of their holds
+    /// expired. Returns `None` if too few members qualify. `sent` is when the snapshots were requested.
     fn causal_members(&self, snapshots: &Snapshots, taken: &Taken, sent: Instant) -> Option<Members> {
         // A hint that was stored after the cut was planned stands for an acknowledged write that its target may lack.
         let targets = taken.values().flat_map(|(reply, _)| &reply.hint_targets);

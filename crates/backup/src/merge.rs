@@ -38,8 +38,9 @@ impl MergedExports {
         Self { view, exports: sources.into_iter().map(export).collect(), limiter, flushed_until: Vec::new() }
     }
 
-    /// Removes the values that these flushes hide, as a read does. A replica omits only objects that have no later value, and only for
-    /// the flushes that it knows.
+    /// Makes the merge remove the values that these flushes hide, as a read does. The replicas' own filtering is
+    /// not enough. A replica applies only the flushes that it knows, and omits an object only if the object has no
+    /// value from after the flush.
     pub(crate) fn without_flushed(self, flushed_until: Vec<u64>) -> Self {
         Self { flushed_until, ..self }
     }

@@ -234,7 +234,8 @@ async fn load_files(
     if is_full {
         write_marker(&*loader.store, marker).await?;
     } else {
-        // An interrupted restore from the archive must not keep these keys as its own.
+        // Discard the checkpoint of any interrupted restore from an archive. When resumed, that restore would
+        // otherwise assume that it had written these keys itself, and keep them.
         set_checkpoint(&*loader.store, Bytes::new()).await?;
     }
     for (location, bytes, manifest_entry) in files(source).into_iter().skip(marker.files) {

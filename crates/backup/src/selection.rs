@@ -130,8 +130,8 @@ impl Plan {
     /// database's last flush, and `source_ms` is the time of the source.
     ///
     /// # Errors
-    /// Fails if a pattern may refer to several databases, which the user has not named. They may belong to different tenants, and the
-    /// source may lack the keys of the intended one.
+    /// Fails if the user has named no database, and the pattern may refer to keys in several. The databases may
+    /// belong to different tenants, and the source may lack the keys of the database that the user means.
     pub(crate) fn announce(
         &self,
         mut candidates: Vec<u64>,
@@ -145,7 +145,9 @@ impl Plan {
             matches.push(format!("{} in database {database}", counts.keys()));
         }
         progress.update(|report| report.plan = self.0.values().copied().collect());
-        // A flush of another database counts only if it is later than that of the matching one, so `FLUSHALL` never does.
+        // The user may mean a database that was flushed recently, so such a database is a candidate too. Its flush
+        // counts only if it is later than every flush of the databases with matching keys. A `FLUSHALL` therefore
+        // adds no candidate.
         let flushes = (0..).zip(flushes.iter().copied());
         let own_flushes = flushes.clone().filter(|(database, _)| self.0.contains_key(database));
         let since = own_flushes
@@ -168,7 +170,7 @@ impl Plan {
 /// Reads the object that the cluster has under an item's key.
 pub(crate) async fn current_object(store: &dyn KeyValue, item: &Item) -> Result<Object, Error> {
     let Some(database) = Database::from_number(item.database) else { return Ok(Object::default()) };
-    // A stale copy could equal the item, and would then not be replaced.
+    // The read must not return a stale copy. If that copy equalled the item, the key would not be replaced.
     let get = || async { Ok(dataset::read_object(store, &database.stored_key(&item.key)).await?) };
     // A key that the cluster refuses to read cannot exist.
     Ok(with_retries(get).await?.unwrap_or_default())
@@ -176,7 +178,8 @@ pub(crate) async fn current_object(store: &dyn KeyValue, item: &Item) -> Result<
 
 /// Returns the effect of restoring `item` over the object `current`. `original` is the object from which the item was made, if known.
 ///
-/// A large value is not read, because it may have outgrown this process's memory. It is equal only if it is still the original.
+/// A large value is not read from the cluster, because it may have outgrown this process's memory. It counts as
+/// equal only if the cluster still has the `original` object.
 pub(crate) fn effect(
     (item, original): (&Item, Option<&Object>),
     current: &Object,

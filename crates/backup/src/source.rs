@@ -52,7 +52,8 @@ pub struct RestoreOptions {
     pub workers: usize,
     /// Maximum write rate of each of those workers.
     pub bytes_per_second: Option<u64>,
-    /// The restored cluster's own backup directory. It has its archive, and may have newer data from an earlier restore.
+    /// The restored cluster's own backup directory. It contains that cluster's archive, and may contain newer data
+    /// that was stored after an earlier restore.
     pub own_directory: Option<Location>,
     /// ID of the history with that newer data, if the user wants to repeat the restore anyway.
     pub discard: Option<Uuid>,
@@ -150,7 +151,9 @@ pub(crate) async fn find(
     Ok(Found { source: Some(source), lineage, warning, lacks_primary: false })
 }
 
-/// Reads as much of a directory as the choice needs. A standby polls it, but rarely needs a window.
+/// Reads as much of a backup directory as the choice of a source needs. A standby polls the directory, but rarely
+/// needs an archive's windows. It therefore lists the archives' files only if the summaries lead to an archive or
+/// to an error.
 async fn read_catalog(directory: &Location, request: Request<'_>) -> Result<Catalog, Error> {
     let is_standby = matches!(request.purpose, Purpose::NewStandby | Purpose::Standby { .. });
     let mut catalog =
@@ -159,14 +162,14 @@ async fn read_catalog(directory: &Location, request: Request<'_>) -> Result<Cata
     if is_standby && !choose(&catalog.histories, request).is_ok_and(keeps_to_backups) {
         catalog = Catalog::read(directory, true, request.now_ms).await?;
     }
-    // A standby continues despite something unreadable, because nobody is there to choose.
+    // A standby ignores unreadable backups and archives if it has another source, because it runs unattended.
     if !is_standby || catalog.histories.is_empty() {
         take_unreadable(&mut catalog, request)?;
     }
     Ok(catalog)
 }
 
-/// Fails if the request could mean something that is unreadable.
+/// Fails if the request could refer to a backup or an archive that is unreadable.
 fn take_unreadable(catalog: &mut Catalog, request: Request<'_>) -> Result<(), Error> {
     let may_be_backup = request.until_ms.is_none() && matches!(request.scope, Scope::Directory | Scope::Backups);
     let backup = catalog.unreadable_backups.pop_if(|_| may_be_backup).map(|(_, error)| error);
@@ -195,7 +198,9 @@ async fn descend(
         check_repetition(&seen, (&parent, time_ms), options.until_ms.is_some(), options.discard)
             .map_err(Error::Invalid)?;
     }
-    // Nobody has compared the source with the histories of the other directory.
+    // The new cluster replaces only the histories that the restore has passed over: those in the source's
+    // directory, and one that the user discards. The source was never compared with the other histories in
+    // `own_directory`.
     let is_passed_over = |history: &History| {
         histories.iter().any(|listed| listed.id == history.id) || Some(history.id) == options.discard
     };
@@ -203,7 +208,8 @@ async fn descend(
     Ok(Lineage::new(parent, &seen))
 }
 
-/// Reads a directory that is not the source. The credentials need not cover it, and it may have been lost in the same disaster.
+/// Reads a backup directory other than the source's. A failure is only logged, because the credentials need not
+/// cover this directory, and it may have been lost in the same disaster as the cluster.
 async fn read_if_possible(directory: Option<&Location>, now_ms: u64) -> Vec<History> {
     let Some(directory) = directory else { return Vec::new() };
     let read = timeout(OTHER_DIRECTORY_TIMEOUT, Catalog::read(directory, false, now_ms)).await;

@@ -1,7 +1,9 @@
-//! Keeps the values that a restore into a running cluster replaces recoverable, if that cluster has an archive.
+//! When a restore into a running cluster replaces values, this module keeps the old values recoverable. That
+//! requires the cluster to have an archive.
 //!
-//! While it makes its plan, the restore records the version of each key. It then waits for a recovery point, and replaces a key only if
-//! that still has the same version. The recovery point therefore contains every replaced value.
+//! While it makes its plan, the restore records the version of each key. It then waits for a recovery point, and
+//! replaces a key only if the key still has the recorded version. The recovery point therefore contains every
+//! replaced value.
 
 use crate::archive::{Archive, Corruption};
 use crate::create::data_id;

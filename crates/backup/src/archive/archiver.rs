@@ -1,5 +1,5 @@
-//! The archiver. It runs rounds, copies bases, deletes old files, checks the others, and watches for the promotion of a standby. Rounds
-//! wait for none of the other tasks.
+//! The archiver. It runs rounds, copies bases, deletes old files, checks the remaining files, and watches for the
+//! promotion of a standby. A round never waits for any of the other tasks.
 //!
 //! A promotion does not stop the archiver. The operator fences the cluster, and the archive receives the writes that the standby lacks.
 
@@ -31,7 +31,8 @@ const BACKOFF_MIN: Duration = Duration::from_millis(500);
 const RETENTION_INTERVAL: Duration = Duration::from_secs(600);
 /// Minimum number of intervals between two inventories.
 const INVENTORY_ROUNDS_MIN: u32 = 12;
-/// Number of files that one request lists. A large archive is listed less often, so that this costs one request for each round.
+/// Number of files that one list request returns. The larger an archive is, the less often it is listed, so that
+/// inventories cost at most about one request per round.
 const LISTED_FILES: u64 = 1000;
 /// Interval at which the files of the newest recovery point are read and verified.
 const SCRUB_INTERVAL: Duration = Duration::from_secs(24 * 3600);
@@ -165,7 +166,8 @@ impl Archiver<'_> {
     async fn report_slow_round(&self, started: Instant) -> ! {
         sleep_until(started + self.slow_round()).await;
         self.progress.update(|report| {
-            // The error of the previous round is the more likely cause.
+            // If the previous round has reported an error, keep that message: it is the more likely cause of the
+            // delay.
             if report.message.is_empty() {
                 report.phase = Phase::Waiting;
                 report.message = self.slowness(started).unwrap_or_default();
@@ -239,13 +241,15 @@ impl Archiver<'_> {
         });
     }
 
-    /// Deletes old files, and takes inventories. They alternate, because files that are being deleted would look like damage.
+    /// Deletes old files, and takes inventories. The two never run concurrently, because an inventory would report
+    /// the files that are being deleted as damage.
     async fn run_maintenance(&self) -> ! {
         let mut retention_due = Instant::now();
         let mut inventory_due = Instant::now();
         loop {
             if Instant::now() >= retention_due {
-                // The recovery points before a loss are retained until it is confirmed.
+                // The recovery points from before a data loss are retained until an administrator confirms the
+                // loss.
                 let now_ms = self.cluster.now_ms();
                 let from_ms =
                     now_ms.min(self.options.lost_ms.unwrap_or(now_ms)).saturating_sub(millis(self.options.keep));
@@ -314,7 +318,8 @@ impl Archiver<'_> {
     }
 }
 
-/// Whether a later round may succeed. Retention frees space meanwhile, and the archive continues after a corrupt segment.
+/// Whether a later round may succeed after this error. Besides transient errors, that includes a full store,
+/// because retention frees space, and a corrupt segment, because the archive continues after it.
 fn is_recoverable(error: &Error) -> bool {
     !error.is_permanent() || error.is_out_of_space() || matches!(error, Error::Corrupt { .. })
 }

@@ -41,7 +41,8 @@ pub(super) async fn copy(
     options: Options,
     copied: Arc<Mutex<Copied>>,
 ) -> Result<Base, Error> {
-    // A write that one replica has logged before the base's segment may not be in a later segment. Wait until a quorum has it.
+    // If one replica logged a write before the segment that started this base, later segments may not contain the
+    // write, so the base must. Wait until every such write has had time to reach a quorum.
     sleep(WRITE_LIFETIME).await;
     let queue = Arc::new(Mutex::new(base.parts().into_iter()));
     let mut workers = JoinSet::new();

@@ -75,8 +75,11 @@ impl Archive {
         self.first_readable(numbers.rev()).await
     }
 
-    /// Returns the last of these segments that satisfies a condition, which must hold for all segments up to some number. A corrupt
-    /// segment counts like the next readable one, so that it does not hide recovery points that do not need it.
+    /// Returns the last segment in `numbers` that satisfies `condition`, by binary search. The condition must hold
+    /// for all segments up to some number, and for none after it.
+    ///
+    /// In place of a corrupt segment, the search tests the next readable one. A corrupt segment therefore does not
+    /// hide the recovery points that do not depend on it.
     pub(super) async fn last_where(
         &self,
         numbers: RangeInclusive<u64>,
@@ -135,7 +138,8 @@ impl Archive {
         Ok(())
     }
 
-    /// Keeps retention from deleting a segment, the base that it starts, and all later ones. A restore may lack the permission for that.
+    /// Writes and renews a lease, which keeps retention from deleting `segment`, the base that it starts, and all
+    /// later segments and bases. A failed write is only logged, because a restore may lack write permission.
     pub(super) async fn hold_lease(&self, segment: u64, now_ms: impl Fn() -> u64) -> ! {
         let file = self.root.child("leases").child(&format!("{segment:010}"));
         loop {
@@ -170,7 +174,8 @@ impl Archive {
             return Ok(false);
         };
         let Some(base) = point.base.filter(|base| base.segment >= oldest) else { return Ok(false) };
-        // Segments go first, because a restore takes the presence of a base's segment as proof that the base is complete.
+        // Delete the segments before the bases. A restore assumes that a base is complete if the segment that
+        // started the base still exists.
         for (thousand, directory) in numbered_directories(&self.root.child("segments")).await? {
             if thousand <= base.segment / SEGMENTS_PER_DIRECTORY {
                 remove_below(&directory, base.segment).await?;

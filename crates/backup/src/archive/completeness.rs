@@ -1,14 +1,17 @@
 //! Decides whether a round finds every acknowledged write. This module does no I/O.
 //!
-//! A member is *current* if it takes part in the cut, no hints are pending for it, and its log is unbroken since its cursor. Every
-//! acknowledged write is on a quorum of members: w, or a majority for a transaction. **A round is complete if fewer members than the
-//! smallest quorum are not current.** Moves need no further rule, because writes reach a quorum of both lists.
+//! A member is *current* if it takes part in the cut, no hints are pending for it, and its log is unbroken since
+//! its cursor. Every acknowledged write is on a quorum of members: w, or a majority for a transaction. **A round
+//! is complete if the number of members that are not current is below the smallest quorum.** Every quorum then
+//! includes a current member. Moving partitions need no further rule, because a write reaches a quorum of both the
+//! old and the new preference list.
 //!
-//! A write from a lost log may reach its other replicas up to one write lifetime later. The member therefore counts as not current
-//! until a round that starts after that time has committed. If lost logs alone violate the rule, the archive has a *gap*.
+//! If a member loses its log, a write from that log may reach the other replicas up to one write lifetime later.
+//! The member therefore counts as not current until a round that starts after that time has committed. If the
+//! members with lost logs are by themselves as many as the smallest quorum, the archive has a *gap*.
 //!
-//! A single volume that is rolled back also causes a gap. No log lists the keys that it has reverted, and the other replicas may be
-//! rolled back before they repair them.
+//! The rollback of even a single volume also causes a gap. No log lists the keys that the rollback has reverted,
+//! and the other replicas may be rolled back too before they have repaired those keys.
 
 use super::logs::{Cursor, LogStatus, Mark};
 use super::settings::{WRITE_LIFETIME, millis};
@@ -67,7 +70,8 @@ impl Poll<'_> {
         let lost = self.lost();
         let quorum = smallest_quorum(self.ring).min(self.previous.quorum);
         if lost.len() >= quorum || self.statuses.values().any(|status| status.is_rolled_back) {
-            // An absent member gets no cursor, so too many of them would cause another gap.
+            // An absent member gets no cursor after the gap. If too many are absent, the next round would declare
+            // another gap, so wait for them instead.
             let has_cursors = not_current.len() < smallest_quorum(self.ring);
             return if has_cursors { Verdict::Gap } else { Verdict::Incomplete(not_current) };
         }
@@ -76,7 +80,8 @@ impl Poll<'_> {
         if not_current.len() < quorum { Verdict::Complete } else { Verdict::Incomplete(not_current) }
     }
 
-    /// Whether all replicas of some key may be lost: at least as many members as a key has replicas have vanished or are absent.
+    /// Whether all replicas of some key may be lost. That is the case if at least one member has vanished, and the
+    /// vanished and the absent members together are at least as many as the replicas of a key.
     pub(super) fn may_have_lost_keys(self) -> bool {
         let absent = self.members().filter(|member| !self.statuses.contains_key(&member.index));
         let vanished = self.vanished().len();
@@ -89,8 +94,8 @@ impl Poll<'_> {
         self.ring.member(member).and_then(|member| self.valid_position(member)).unwrap_or(first)
     }
 
-    /// Returns the state after a complete round, whose poll started at `started_ms` and whose cut ended at `cut_ms`. `seen` has a
-    /// mark after each participant's snapshot.
+    /// Returns the state after a complete round, whose poll started at `started_ms` and whose cut ended at
+    /// `cut_ms`. For each participant, `seen` has a mark in its log from after its snapshot.
     pub(super) fn after_round(self, seen: &BTreeMap<MemberIndex, Mark>, started_ms: u64, cut_ms: u64) -> Coverage {
         let is_recent = |lost_at_ms: &u64| started_ms < lost_at_ms + millis(WRITE_LIFETIME);
         let mut cursors = BTreeMap::new();
@@ -148,7 +153,8 @@ impl Poll<'_> {
         (status.first..=status.end.position).contains(&position).then_some(position)
     }
 
-    /// Whether a member's writes are all archived, and no ring has let it store more since.
+    /// Whether all of a member's writes are archived, and no later ring has allowed the member to store new
+    /// writes.
     fn is_drained(self, id: Uuid) -> bool {
         self.previous.cursor(id).is_drained && self.statuses.values().all(|status| !status.writers.contains(&id))
     }

@@ -1,7 +1,8 @@
 //! Extracts the selected keys of a recovery point into temporary files, and converts them to the items that clients see.
 //!
-//! Only its head reveals to which key a page belongs. The archive is therefore replayed twice: for the selected keys, and then for their
-//! pages. The pages are sorted together with their heads, so that only one large collection is in memory at a time.
+//! A page does not name the key to which it belongs; only the head of its collection links the two. The archive is
+//! therefore replayed twice: for the selected keys, and then for their pages. The pages are sorted together with
+//! their heads, so that only one large collection is in memory at a time.
 
 use super::bucket::Archive;
 use super::replay::{Replay, Target};
@@ -212,7 +213,8 @@ impl Target for Pass {
         .await
     }
 
-    /// A replay from its initial state omits the flushed values instead.
+    /// Always fails. An extract is replayed from the initial state, and such a replay omits the flushed values
+    /// instead of calling this method.
     async fn flush(&self, _: Database) -> Result<(), Error> {
         Err(Error::Invalid(String::from("an extract cannot be advanced to a later recovery point")))
     }
@@ -254,7 +256,8 @@ fn convert(
     now_ms: u64,
 ) -> Result<ExtractedKey, Error> {
     let mut siblings = object.siblings_to_copy(now_ms);
-    // Only transactions write large bitmaps, so a key has at most one. It becomes a string, because its pages are not copied.
+    // Only transactions write large bitmaps, so at most one sibling is a large bitmap. That sibling is converted
+    // to a plain string, because its pages are not copied.
     let converted = siblings.iter_mut().flatten().min_by_key(|value| !is_chunked(value));
     converter.add_deferred(stored_key.clone(), converted.as_deref().map_or_else(|| object.clone(), object_of));
     let item = converter.finish().next().transpose().map_err(|why| unreadable(&stored_key, why))?;

@@ -1,9 +1,14 @@
 //! Restores selected keys of a recovery point into a running cluster.
 //!
-//! It [extracts](super::extract) the keys, compares them with the cluster to announce its plan, and then writes them in batches. Before
-//! each batch, it stores a *checkpoint* in the cluster. A restore of the same recovery point and selection continues from there, unless
-//! the checkpoint is complete or old, or a flush of a selected database or another restore has come in between. A new run also recreates
-//! the earlier keys that are missing again, whereas a retry of the same run leaves them to the clients.
+//! The restore [extracts](super::extract) the keys, compares them with the cluster to announce its plan, and then
+//! writes them in batches. Before each batch, it stores a *checkpoint* in the cluster.
+//!
+//! A later restore of the same recovery point and selection continues from the checkpoint. It starts over instead
+//! if a selected database has been flushed since, or if another restore has run since. A new run, unlike a retry
+//! of the same run, also starts over if the checkpoint is complete or old.
+//!
+//! A key before the checkpoint may have been deleted since it was restored. A new run recreates such a key. A
+//! retry of the same run does not, and leaves the keys before the checkpoint to the clients.
 
 use super::bucket::Archive;
 use super::extract::{Extract, ExtractedKey};
@@ -33,7 +38,8 @@ use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// Name of the checkpoint in the cluster's metadata. There is only one, so each restore discards that of its predecessor.
+/// Name of the checkpoint in the cluster's metadata. A cluster has only one checkpoint, so each restore discards
+/// the checkpoint of the previous restore.
 const CHECKPOINT: &str = "restored-keys";
 /// Time after which another run does not continue from a checkpoint.
 const RESUMABLE_MS_MAX: u64 = 24 * 3_600_000;
@@ -53,8 +59,9 @@ struct Checkpoint {
     is_done: bool,
     /// The position of the last key of the last complete batch.
     position: Vec<u8>,
-    /// The later keys that may have been restored, by a hash of their position. The value is the key's latest timestamp and its version
-    /// before that. If both have changed, it was written by the restore or by a client, and must not be written again.
+    /// The keys after `position` that may already have been restored, by a hash of their position. The value is
+    /// the latest timestamp and the version that the key had before the restore tried to write it. If both have
+    /// changed, the restore or a client has written the key, and it must not be written again.
     pending: BTreeMap<String, (u64, Option<u64>)>,
     skipped: Skipped,
 }
@@ -131,7 +138,8 @@ pub(crate) async fn restore_in_place(
 }
 
 impl<'a> InPlaceRestore<'a> {
-    /// Reads the checkpoint. A complete one applies only to a retry of its own run, such as a pod that replaces one that has finished.
+    /// Reads the checkpoint. A complete checkpoint applies only to a retry of the run that wrote it, for example
+    /// in a pod that replaces a pod that had already finished.
     async fn open(
         (flushes, store): (&[u64], &'a dyn KeyValue),
         (archive, point): (&Archive, &Segment),
@@ -279,7 +287,7 @@ impl<'a> InPlaceRestore<'a> {
         };
         let version = dataset::version_of(&current, now_ms);
         let timestamp = current.max_timestamp().map_or(0, |timestamp| timestamp.0);
-        // A sweep of expired fields changes only the timestamp.
+        // A later timestamp does not prove a write: a sweep of expired fields changes it, but not the version.
         let has_changed = |before: &(u64, _)| timestamp > before.0 && (version.is_none() || version != before.1);
         let is_in_doubt = (effect == Effect::Replace || (effect == Effect::Create && self.is_retry))
             && self.checkpoint.pending.get(&hash(&key.position)).is_some_and(has_changed);

@@ -58,7 +58,8 @@ pub(super) struct Files {
     listed: u64,
 }
 
-/// The parts of a base that have been listed. All parts have the same length, so these figures show whether any is missing.
+/// The parts of a base that have been listed. Every part spans the same number of hash slots, so these two figures
+/// show whether a part is missing.
 #[derive(Clone, Copy, Default)]
 struct Parts {
     count: u16,
@@ -74,7 +75,8 @@ enum Stop {
 }
 
 impl Archive {
-    /// Returns the inventory that the newest header claims, with only the newest window. That takes a few requests at any size.
+    /// Returns an inventory that trusts the newest header, and contains only the newest window. It takes only a
+    /// few requests, however large the archive is.
     pub(crate) async fn summary(&self) -> Result<Inventory, Error> {
         let Some(numbers) = self.segments().await? else { return Ok(Inventory::default()) };
         let last_number = *numbers.end();
@@ -91,14 +93,16 @@ impl Archive {
     /// Takes the inventory. `known` is damage that the listing cannot show.
     pub(crate) async fn inventory(&self, known: &Corruption) -> Result<Inventory, Error> {
         let Some(numbers) = self.segments().await? else { return Ok(Inventory::default()) };
-        // The listing may miss a segment that is created meanwhile, but include its successor.
+        // Ignore the segments that are created from here on. The listing could miss one of them but include its
+        // successor, which would look like a missing segment.
         let last_number = *numbers.end();
         let mut files = self.list_files(*numbers.end()).await?;
         let mut damage: Vec<String> = files.holes(last_number).map(|hole| self.describe_hole(&hole)).collect();
         damage.extend(
             known.segments.iter().filter(|(number, _)| files.remove(**number)).map(|(_, why)| why.clone()),
         );
-        // A base that lacks a part is not listed either. Retention may have removed those before the oldest segment.
+        // Report a corrupt base even if it is not in `files.bases`, which omits the bases that lack a part. The
+        // exception is an unlisted base from before the oldest segment, which retention may have removed.
         for (base, why) in &known.bases {
             damage.extend((files.bases.remove(base) || base >= numbers.start()).then(|| why.clone()));
         }

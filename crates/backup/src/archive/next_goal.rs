@@ -56,7 +56,8 @@ impl Position {
         if is_known { self.time_ms == next.previous_ms } else { self.may_be_in_series_of(next) }
     }
 
-    /// Whether a segment's series began early enough. Earlier releases record nothing more precise.
+    /// Whether this position may be in the same gap-free series as `segment`: the last gap before `segment` is not
+    /// later than the position. Earlier releases record nothing that allows a more precise check.
     fn may_be_in_series_of(self, segment: &Segment) -> bool {
         let reached_ms = self.time_ms.max(self.reached_ms);
         reached_ms == 0 || segment.gap_ms / 1000 <= reached_ms / 1000
@@ -64,8 +65,9 @@ impl Position {
 }
 
 impl Archive {
-    /// Verifies the segments after a position, so that a standby does not start on a goal that it cannot reach, and stays promotable.
-    /// Unless it `lists` the archive, it reads only one segment.
+    /// Verifies the segments after `position`, and returns how far a standby can advance. Verifying first keeps
+    /// the standby promotable, because it never starts on a goal that it cannot reach. If `lists` is false, this
+    /// method does not list the archive, and reads only the next segment.
     pub(super) async fn next_goal(
         &self,
         mut position: Position,

@@ -1,6 +1,7 @@
 //! Replays an archive into a [`Target`]: a base, and then the segments up to a *goal*.
 //!
-//! An entry replaces its key completely, so repeating any step is harmless as long as all later ones are repeated too.
+//! An entry replaces its key completely. Repeating a step is therefore harmless, as long as all later steps are
+//! repeated too.
 
 use super::bucket::Archive;
 use super::bundle::Bundle;
@@ -81,7 +82,8 @@ impl Replay {
         }
     }
 
-    /// Brings the target to `goal`. That must be the state's own goal or, once that is reached, a later segment with no gap in between.
+    /// Brings the target to `goal`, which must be the goal that `state` records. Once that goal has been reached,
+    /// `goal` may also be a later segment, if there is no gap in between.
     ///
     /// # Errors
     /// Fails with [`Error`]. The replay can be resumed from its last checkpoint.
@@ -99,8 +101,9 @@ impl Replay {
         self.apply_segments(state, goal).await
     }
 
-    /// Loads the slots that the target lacks. If a part is corrupt, it continues with an older base, and with the segments from there on.
-    /// Those overwrite every key in which the two bases differ.
+    /// Loads the hash slots that the target lacks. If a part is corrupt, loading continues with an older base, and
+    /// the replay then applies the segments from that base on. These segments overwrite every key in which the two
+    /// bases differ.
     async fn load_intact_base(
         &self,
         mut base: Base,
@@ -148,8 +151,9 @@ impl Replay {
         Ok(())
     }
 
-    /// Executes the flushes that the goal adds. They also delete any values from after the flush time that the target has already
-    /// received, so the segments with such values are applied again.
+    /// Executes the flushes that `goal` records and the target has not executed yet. A flush deletes a whole
+    /// database, including any values in the target that were written after the flush time. The segments with such
+    /// values are therefore applied again.
     async fn flush(&self, state: &mut ReplayState, goal: &Segment) -> Result<(), Error> {
         let mut earliest = u64::MAX;
         for database in Database::of_clients() {

@@ -91,8 +91,9 @@ impl<'a> Session<'a> {
         self.advance(point).await
     }
 
-    /// Completes the checkpoint's goal, and then advances a standby as far as possible. Returns what stops it, unless that is the end of
-    /// the archive or the requested time.
+    /// Completes the checkpoint's goal, and then advances a standby as far as possible. Returns a description of
+    /// the obstacle that stops the restore, if any. Reaching the end of the archive or the requested time is not
+    /// an obstacle.
     pub(crate) async fn resume(&self) -> Result<Option<String>, Error> {
         let archive = &self.replay.archive;
         let state = self.state();

@@ -37,7 +37,8 @@ const COUNT_TIMEOUT: Duration = Duration::from_secs(2);
 /// A node's clock is ignored if it is further than this from the median.
 const CLOCK_DEVIATION_MS_MAX: u64 = 1000;
 
-/// Runs the round after `previous`, and returns the new segment. Another archiver may have committed it. `copied` is a complete base.
+/// Runs the round after `previous`, and returns the new segment. If another archiver has committed that segment
+/// first, returns that archiver's segment. `copied` is a base that has been copied completely, if any.
 pub(super) async fn run(
     cluster: &dyn KeyLogs,
     archive: &Archive,
@@ -172,8 +173,9 @@ async fn take_cut(
     Ok((snapshots, taken))
 }
 
-/// Widens a segment's times, so that they also hold by the participants' clocks. The vote on the archiver's clock tolerates a difference
-/// that is longer than a cut. `started` is the start of the round.
+/// Moves a segment's `time_ms` back and its `cut_ms` forward, so that their guarantees also hold by the
+/// participants' clocks. The vote on the archiver's clock is not precise enough for this, because it tolerates a
+/// difference that is longer than a cut. `started` is the start of the round.
 fn apply_node_clocks(segment: &mut Segment, taken: &Taken, started: Instant) {
     // A node has read its clock after its snapshot, and before its reply arrived.
     let readings =
@@ -182,7 +184,8 @@ fn apply_node_clocks(segment: &mut Segment, taken: &Taken, started: Instant) {
     readings.sort_unstable();
     let Some(&(median_ms, _)) = readings.get(readings.len() / 2) else { return };
     readings.retain(|(now_ms, _)| now_ms.abs_diff(median_ms) <= CLOCK_DEVIATION_MS_MAX);
-    // The segment includes its predecessor, so its time need not be earlier.
+    // This recovery point includes all writes of the previous one, so `time_ms` need not move back beyond the
+    // previous `time_ms`.
     let time_ms_min = segment.previous_ms.min(segment.time_ms);
     for (now_ms, elapsed_ms) in readings {
         segment.time_ms = segment.time_ms.min(now_ms.saturating_sub(elapsed_ms)).max(time_ms_min);
@@ -190,7 +193,7 @@ fn apply_node_clocks(segment: &mut Segment, taken: &Taken, started: Instant) {
     }
 }
 
-/// Whether these members' logs list every changed key, and their snapshots have its newest object.
+/// Whether the logs of `members` list every changed key, and their snapshots have the newest object of each key.
 fn suffice(poll: Poll<'_>, snapshots: &Snapshots, members: &Members) -> bool {
     poll.verdict(members) == Verdict::Complete && snapshots.has_read_quorums(members)
 }

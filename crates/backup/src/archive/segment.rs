@@ -16,9 +16,11 @@ use serde::{Deserialize, Serialize};
 use std::ops::RangeInclusive;
 use uuid::Uuid;
 
-/// A recovery point stands for the times up to this much later: twice the longest interval between rounds.
+/// A recovery point can be used for a requested time that is up to this much later than the point. This is twice
+/// the longest interval between rounds.
 pub(super) const POINT_AGE_MS_MAX: u64 = 60_000;
-/// After this many rounds, the archiver tries the other kind of cut: with holds, or with slow members.
+/// After this many rounds, the archiver tries the other kind of cut. If its cuts have not been causal, it tries
+/// holds again. If they have left out slow members, it takes a cut without holds, which waits longer for them.
 const RETRY_ROUNDS: u64 = 12;
 /// A smaller base counts as this size, so that a small cluster does not copy its data constantly.
 const BASE_BYTES_MIN: u64 = 64 << 20;
@@ -88,7 +90,8 @@ pub struct Segment {
 #[serde(rename_all = "camelCase")]
 pub(super) struct Loss {
     pub(super) at_ms: u64,
-    /// Whether the archiver was told of it. Otherwise it has only seen as many members disappear as a key has replicas.
+    /// Whether the loss was reported to the archiver. If not, the archiver only suspects a loss, because as many
+    /// members have disappeared as a key has replicas.
     pub(super) is_reported: bool,
 }
 
@@ -156,12 +159,14 @@ impl Segment {
         self.base.map_or(0, |base| base.segment)
     }
 
-    /// Returns the state from which a cluster continues. A cluster that has adopted the volumes has other rings, so it starts with a gap.
+    /// Returns the coverage from which the archiving of `cluster` continues. If another cluster has adopted the
+    /// volumes, its rings are unrelated to this segment's. It gets an empty coverage, and so starts with a gap.
     pub(super) fn coverage_for(&self, cluster: Uuid) -> Coverage {
         if self.cluster == cluster { self.coverage.clone() } else { Coverage::default() }
     }
 
-    /// Whether this segment omits everything from a time on. The nodes' clocks decide that for a flush, even if the archiver's was behind.
+    /// Whether this segment contains no write and no flush from `time_ms` or later. A flush is judged by its own
+    /// timestamp, which comes from the nodes' clocks, because the archiver's clock may have been behind.
     pub(super) fn is_before(&self, time_ms: u64) -> bool {
         self.cut_ms < time_ms && self.flushed_until.iter().all(|&flush| Hlc(flush).millis() < time_ms)
     }
@@ -181,8 +186,9 @@ impl Segment {
     pub(super) fn successor(&self, time_ms: u64, options: &Options) -> Self {
         let has_parent = |lineage: &Lineage| lineage.parent.is_some();
         let lineage = options.lineage.clone().filter(|new| has_parent(new) || self.lineage.is_none());
-        // An archiver that is no longer told of a loss knows that it has been confirmed.
-        // Nobody can confirm a loss that it has only suspected, so that expires with the earlier recovery points.
+        // A reported loss ends when `options` stops reporting it, which means that it has been confirmed. A loss
+        // that the archiver only suspects cannot be confirmed, so it expires together with the recovery points
+        // before it.
         let is_suspected = |loss: &Loss| !loss.is_reported && time_ms < loss.at_ms + millis(options.keep);
         let reported = options.lost_ms.map(|at_ms| Loss { at_ms, is_reported: true });
         Self {
@@ -201,7 +207,7 @@ impl Segment {
     /// started. `part_slots` applies if another base is due.
     pub(super) fn update_bases(&mut self, copied: Option<Base>, part_slots: u16, options: &Options) {
         let continues_window = self.is_recovery_point() && self.time_ms <= self.previous_ms + POINT_AGE_MS_MAX;
-        // A restore has only one private key.
+        // A gap needs a new base. So does a new encryption key, because a restore has only one private key.
         if self.gap == self.number || self.encrypted_for != options.encrypted_for() {
             self.base = None;
             self.next_base = None;

@@ -70,7 +70,8 @@ impl ClusterTarget {
         }
     }
 
-    /// Whether the cluster may have siblings under an entry's key. Before the end of the base, only deletions replace anything.
+    /// Whether writing this entry may replace siblings in the cluster. Until the base is completely loaded, only a
+    /// deletion can replace anything.
     fn may_replace_siblings(&self, (_, object): &Entry) -> bool {
         let marker = self.marker.lock();
         let has_base = marker.archive.as_ref().is_some_and(|state| state.next_slot == SLOTS);

@@ -32,7 +32,8 @@ impl Archive {
         }
     }
 
-    /// Returns the base before one that has failed with `error`. Returns that error unless it is corruption, and there is such a base.
+    /// Returns an older base to use instead of `base`, which has failed with `error`. Fails with that same error
+    /// if it is not corruption, or if there is no older base.
     pub(super) async fn base_instead_of(&self, base: Base, error: Error) -> Result<Base, Error> {
         if matches!(error, Error::Corrupt { .. })
             && let Some(older) = self.base_before(base).await?

@@ -103,8 +103,10 @@ pub(crate) fn choose<'a>(all: &'a [History], request: Request<'_>) -> Result<Cho
     Ok(Choice { point: Some((history, point)), warning: warning.or(replaced).or(newer) })
 }
 
-/// Refuses to repeat a restore whose cluster has since stored newer data. A manifest that still has its `restore` would otherwise
-/// silently take a lost cluster back in time. `time_ms` is the time that is restored, and `discard` the user's permission.
+/// Refuses to repeat a restore if the cluster that it filled has since stored newer data. Otherwise, recreating a
+/// lost cluster from a Kubernetes manifest that still has its `restore` section would silently take the cluster
+/// back in time. `time_ms` is the time that is restored. `discard` names the history whose newer data the user has
+/// agreed to discard.
 pub(crate) fn check_repetition(
     all: &[&History],
     (parent, time_ms): (&Parent, u64),
@@ -117,7 +119,7 @@ pub(crate) fn check_repetition(
         // A replaced primary may go on storing data, but its successor has the writes of the clients.
         _ if !has_until && source.is_some_and(|source| history.is_promoted_from(source)) => true,
         Some(lineage) => lineage.parent.as_ref() == Some(parent) && history.end_ms() > time_ms,
-        // Earlier releases did not record it.
+        // Earlier releases did not record the lineage.
         None => has_until && history.start_ms() > time_ms,
     };
     let newest = others.clone().max_by_key(|history| history.end_ms());
@@ -180,8 +182,9 @@ fn choose_history<'a>(all: &'a [History], request: Request<'_>) -> Result<&'a Hi
     }
 }
 
-/// Refuses a time after a window's last point if another history has lost later points. Damage may have erased the evidence that its
-/// cluster had taken over.
+/// Refuses a time after a window's last recovery point if another history has lost later points through damage.
+/// The cluster of that other history may have been serving the clients at the requested time, and the damage may
+/// have erased the evidence.
 fn check_damaged_successor(all: &[History], history: &History, request: Request<'_>) -> Result<(), String> {
     let Some(until_ms) = request.until_ms.filter(|_| request.scope != Scope::Archive(history.id)) else {
         return Ok(());
@@ -361,8 +364,9 @@ fn latest_backup(history: &History, has_window: bool) -> NextBackup<'_> {
     NextBackup { backup, skip_reason }
 }
 
-/// Returns the point with the newer data. The archive is preferred to a slightly newer backup that lacks a consistent cut, or if a
-/// standby is to follow it.
+/// Returns whichever of `window` and `backup` has the newer data. In two cases, the archive is preferred even to a
+/// backup that is up to `STALE_MS` newer: if the backup lacks a consistent cut, or if a standby will follow the
+/// archive.
 fn newer_of<'a>(window: Option<&'a Span>, backup: Option<&'a Manifest>, will_follow: bool) -> Option<Point<'a>> {
     let is_newer = |backup: &&Manifest| {
         let margin_ms = if will_follow || backup.lacks_cut { STALE_MS } else { 0 };
