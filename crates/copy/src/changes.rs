@@ -291,7 +291,7 @@ async fn subscribe(
 /// Returns the changed key of a notification, whose channel is `__keyevent@DATABASE__:EVENT`.
 fn notification_key(message: &[Bytes]) -> Option<Key> {
     let [kind, _, channel, name] = message else { return None };
-    // Reading such a key would cause the next miss.
+    // A miss changes no key. Reading the missing key would also cause another miss, and another notification.
     if channel.ends_with(b":keymiss") {
         return None;
     }

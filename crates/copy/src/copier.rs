@@ -415,8 +415,9 @@ impl Copier {
         self.unverified.add(key, Instant::now());
     }
 
-    /// Ends the verification of a key with too many mismatches. The key is then skipped, unless it is about to expire, because the
-    /// clocks of the source and the cluster may differ. Returns the value to write, if any.
+    /// Returns the value to write for a key, if any. After too many mismatches, the verification of the key ends,
+    /// and the key is reported as skipped. A key that is about to expire is neither written nor reported, because
+    /// its mismatches may come from a difference between the clocks of the source and the cluster.
     fn limit_mismatches(&mut self, key: &Key, value: SourceValue) -> Option<SourceValue> {
         if self.mismatches.get(key).is_none_or(|&count| count <= MISMATCHES_MAX) {
             return Some(value);

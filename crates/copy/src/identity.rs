@@ -108,8 +108,8 @@ impl ServerInfo {
 }
 
 impl Endpoint {
-    /// Opens another connection to this server. A refusal means that the server cannot be told apart from others, or not be found
-    /// among them.
+    /// Opens another connection to this server. A refusal means that the server reports no `run_id` to identify it
+    /// by, or that it was not found among the servers behind its address.
     pub async fn connect(&self) -> Result<Link, SourceError> {
         if self.run_id.is_none() {
             return Err(SourceError::Refused(String::from("INFO reports no run_id")));
@@ -133,7 +133,8 @@ impl Endpoint {
             Ok(link) => return Ok(link),
             Err(error) => error,
         };
-        // The primary's own address may be private. If the source's address is balanced, it leads to the primary too.
+        // The primary's own address may be private. If the source's address is a load balancer, the primary may be
+        // reachable through that address.
         let is_primary = |other: &ServerInfo| !other.is_replica() && other.replication_id == info.replication_id;
         let (link, _) = search(&self.config, &self.config.address, is_primary).await.map_err(|_| error)?;
         Ok(link)

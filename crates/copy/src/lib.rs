@@ -136,8 +136,9 @@ async fn prepare(
     }
     let marker = RestoreMarker::new(from, run, store.now_ms());
     write_marker(store, &marker).await?;
-    // An administrator accepts a source that has shrunk by deleting the Job, so a new run ID sets `may_shrink`. An empty cluster is
-    // the exception. All its keys will come from the source, so if the source later has far fewer keys, the source has lost data.
+    // To accept a source that has shrunk, an administrator deletes the Job. A new run ID therefore sets
+    // `may_shrink`, unless the cluster is empty. An empty cluster gets all its keys from the source, so if the
+    // source later has far fewer keys, the source has lost data.
     let may_shrink =
         overwrite || has_keys && marker_of_same_source.as_ref().is_none_or(|earlier| earlier.run != marker.run);
     Ok(Some(PreparedMigration {
@@ -154,7 +155,8 @@ async fn run(feeds: Feeds, mut copier: Copier, is_resumed: bool, progress: &Prog
     let mut has_connected = false;
     progress.update(|report| report.phase = Phase::Running);
     loop {
-        // A refusal of something that has worked before is not fatal, because the source is probably being reconfigured.
+        // If the source refuses a request that it has accepted before, it is probably being reconfigured. Such a
+        // refusal is not fatal.
         let (failure, has_worked_before) = match Source::open(feeds.clone(), &resume_state).await {
             Ok(mut source) => {
                 has_connected = true;

@@ -119,7 +119,8 @@ impl Server {
     pub async fn offset(&mut self) -> Result<u64, SourceError> {
         let current = ServerInfo::query(&mut self.reader.link).await?;
         current.require_connected(self.address())?;
-        // A proxy may answer each `INFO` from another shard, so identities are compared only if the proof uses this offset.
+        // Behind a proxy, each `INFO` may come from a different shard. The server's IDs are therefore compared
+        // only if the proof relies on this offset.
         let is_offset_used = self.feed.position().is_some() || self.is_replica();
         let is_same = current.run_id == self.info.run_id && current.replication_id == self.info.replication_id;
         if current.is_replica() != self.is_replica() || is_offset_used && !is_same {
@@ -160,7 +161,8 @@ impl Server {
     }
 }
 
-/// Connects to the primary of a replica. A failure counts as a refusal, unless an earlier stream has reached this primary.
+/// Connects to the primary of a replica. A failure is transient if an earlier stream had this primary's
+/// replication ID. Otherwise it counts as a refusal.
 async fn connect_to_primary(
     replica: &Endpoint,
     info: &ServerInfo,

@@ -49,7 +49,8 @@ pub struct Redirect {
 pub enum RedirectKind {
     /// The other server owns the slot.
     Moved,
-    /// The slot is moving to the other server, which has every key of it that its owner lacks. Each request must follow `ASKING`.
+    /// The slot is moving to the other server, which has all of the slot's keys that the owner lacks. Each request
+    /// to that server must be preceded by `ASKING`.
     Ask,
 }
 

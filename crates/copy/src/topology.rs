@@ -216,7 +216,7 @@ impl Topology {
             self.change = Some(SLOTS_MOVED);
         }
         if self.stray_keys.is_some() {
-            // Only another scan can show that they are gone.
+            // Only another scan can show that the stray keys are gone.
             self.change = Some(STRAY_KEYS);
         }
         self.probe(self.layout.importers.keys().copied().collect()).await
@@ -261,7 +261,8 @@ impl Topology {
         let server = self.follow(ClusterNode { address: redirect.address.clone(), id: None }).await?;
         let is_known = match redirect.kind {
             RedirectKind::Ask => self.layout.importers.insert(redirect.slot, server) == Some(server),
-            // An importer redirects to the owner if it may not be asked. A new owner is recorded by the next refresh.
+            // A `MOVED` to the known owner is no change: an importer sends it if the request lacks a successful
+            // `ASKING`. If the slot has a new owner, the next refresh records it.
             RedirectKind::Moved => self.owner(redirect.slot) == server,
         };
         if !is_known {
