@@ -1,7 +1,8 @@
 //! Decides by majority whether a node's system clock is right.
 //!
-//! Members vote with their *system* clocks, without corrections. Corrected clocks would all reject a step that all system clocks
-//! have taken. Each clock is given as its *offset* from the voting node's monotonic clock, in microseconds.
+//! Members vote with their *system* clocks, without corrections. If they voted with corrected clocks, they would
+//! reject a jump in time even if every system clock had made the same jump. Each clock is given as its *offset*
+//! from the voting node's monotonic clock, in microseconds.
 
 use std::ops::RangeInclusive;
 
@@ -24,14 +25,15 @@ impl Vote {
         Self { system, in_use, clocks: vec![system] }
     }
 
-    /// Adds a peer's clock, which is known only to be in a range as wide as the round trip. It counts as close to the time in use as
-    /// it may be, so that a slow network changes no clock.
+    /// Adds a peer's clock. Its reading is a range, which is as wide as the round trip. The vote uses the point of
+    /// that range that is closest to the time in use, so that a slow network never changes a clock.
     pub fn add(&mut self, clock: RangeInclusive<i64>) {
         self.clocks.push(self.nearest(clock));
         self.clocks.sort_unstable();
     }
 
-    /// Returns the time to use if a majority of `members` agrees: the system clock if it is among them, and otherwise their median.
+    /// Returns the time to use, or `None` unless a majority of `members` have clocks that agree. The result is
+    /// this node's system clock if that clock belongs to such a majority, and otherwise the majority's median.
     #[must_use]
     pub fn result(&self, members: usize) -> Option<i64> {
         let size = members / 2 + 1;

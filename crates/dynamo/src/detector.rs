@@ -12,7 +12,8 @@
 
 use std::time::Duration;
 
-/// How often an idempotent request is resent if its stream closes. Nodes that are short of CPU may close a stream every second.
+/// Maximum number of times that an idempotent request is resent because its stream has closed. Nodes that are
+/// short of CPU may close a stream every second.
 pub const RESENDS_MAX: usize = 4;
 
 /// One observer's view of one member, for the lifetime of a connection.

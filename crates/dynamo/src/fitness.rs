@@ -12,14 +12,16 @@ use std::time::Duration;
 
 /// Interval between samples.
 pub const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
-/// A delay counts once most of this many consecutive samples have it, so that one pause demotes no node.
+/// Number of recent samples that are kept. A delay counts only once most of them show it, so that a single pause
+/// does not demote a node.
 const SAMPLES: usize = 8;
 /// A node whose delay is at most this is fit, however fast its peers are.
 pub const DELAY_TOLERATED: Duration = Duration::from_millis(80);
 /// A peer is *much faster* if its delay is smaller by more than this factor.
 const SLOWDOWN_TOLERATED: u32 = 4;
-/// A node whose CPU or network is slow assumes at least this delay for a saturated peer. In a saturated ring, requests and replies
-/// queue up at the node with the most work, however small the difference is.
+/// When a node with a CPU or network delay compares itself with a saturated peer, it assumes that the peer has at
+/// least this delay. In a saturated ring, requests and replies queue up at the node with the most work, even if
+/// that node has only slightly more work than its peers.
 const SATURATED_DELAY_MIN: Duration = Duration::from_millis(50);
 
 /// The cause of a delay.
@@ -73,7 +75,8 @@ pub struct Fitness {
 }
 
 impl Fitness {
-    /// Adds a sample. If it was taken late, it also stands for the samples that were missed, but never for enough to demote the node.
+    /// Adds a sample. A late sample is repeated in place of the samples that were missed. The repetitions are
+    /// limited, so that a single sample never forms the majority that demotes the node.
     pub fn record(&mut self, sample: Delay, lateness: Duration) {
         let missed = lateness.div_duration_f32(SAMPLE_INTERVAL) as usize;
         let count = missed.saturating_add(1).min(SAMPLES / 2 - 1);
@@ -81,7 +84,8 @@ impl Fitness {
         self.samples[..count].fill(sample);
     }
 
-    /// Returns the delay that most recent samples reach. A single storage error is enough.
+    /// Returns the delay that a majority of the recent samples reach. A storage error counts even if only one
+    /// sample has it.
     #[must_use]
     pub fn delay(&self) -> Delay {
         let mut sorted = self.samples;
@@ -89,8 +93,8 @@ impl Fitness {
         if sorted.contains(&Delay::STORAGE_ERROR) { Delay::STORAGE_ERROR } else { sorted[(SAMPLES - 1) / 2] }
     }
 
-    /// Returns the delay to report to peers. It rises sooner and falls later than [`Self::delay`], so that no node finds itself alone
-    /// with a problem that all have.
+    /// Returns the delay to report to peers. It rises sooner and falls later than [`Self::delay`]. If all nodes
+    /// have the same problem, none of them therefore concludes that it is the only slow one.
     #[must_use]
     pub fn reported_delay(&self) -> Duration {
         let mut sorted = self.samples;
@@ -104,7 +108,8 @@ impl Fitness {
         self.unfit
     }
 
-    /// Whether the node's preference lists have quorums of fit peers, which are much faster while this node is slow.
+    /// Whether each of the node's preference lists has a quorum of fit peers. While this node is slow, only peers
+    /// that are much faster count.
     #[must_use]
     pub fn has_healthy_quorum(
         &self,
@@ -129,7 +134,8 @@ impl Fitness {
             self.unfit = Some(cause);
         }
         if is_slow && let Some(previous) = self.unfit {
-            // Keep the cause while it still occurs, so that the node's status does not alternate between two.
+            // Keep the previous cause while it still occurs, so that the node's status does not alternate between
+            // two causes.
             let persists = self.samples.iter().any(|sample| sample.cause == previous && sample.time >= time);
             self.unfit = Some(if persists { previous } else { cause });
             self.probation.restart(now);

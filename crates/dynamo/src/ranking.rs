@@ -40,7 +40,7 @@ pub struct Ranking {
 /// What counts against a replica, the most important first.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Penalty {
-    /// The part that also justifies giving up on a request in flight.
+    /// The part of the penalty that also justifies abandoning an in-flight request to the replica.
     pub sickness: Sickness,
     is_slow: bool,
     slow_links: usize,
@@ -73,7 +73,8 @@ impl Ranking {
         if self.standings.is_empty() {
             return Penalty::default();
         }
-        // The links of an unfit or slow member may come and go, which would keep moving the lead among the others.
+        // Ignore all links to unfit members, and slow links to slow members. Such links may come and go, which
+        // would keep moving the leadership among the other replicas.
         let fit = list.iter().copied().filter(|&other| !self.is_unfit(other));
         let missing_links = fit.clone().filter(|&other| !self.are_linked(member, other)).count();
         let slow_links = fit.filter(|&other| !self.is_slow(other) && self.has_slow_link(member, other)).count();

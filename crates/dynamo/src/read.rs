@@ -384,7 +384,8 @@ impl ReadMachine {
 
     fn record_response(&mut self, member: MemberIndex, response: Response) {
         if response.is_leased && self.lease != Lease::NotAccepted {
-            // Another replica's newer value would need a write-back. It is not acknowledged yet, so it can be ignored.
+            // Discard the earlier responses. If one has a newer value than the lease holder, that write is not
+            // acknowledged yet, so the read may ignore it. Returning it would require a write-back.
             self.responses.clear();
             self.lease = Lease::Found;
         }
@@ -392,7 +393,8 @@ impl ReadMachine {
         self.tally.add_response(member);
     }
 
-    /// The replacement goes first, so that it takes over the role of a first query that could not be sent.
+    /// Records a failure, and queues a query to another replica. That query goes to the front of the queue: if the
+    /// read's first query could not be sent, the replacement takes over its role.
     fn record_failure(&mut self, failure: Failure) {
         self.tally.add_failure(failure.member);
         self.failures.push(failure);

@@ -191,7 +191,8 @@ impl WriteMachine {
                     self.send(member, surroundings);
                 }
             }
-            // Stop following the ring at some point, because garbage collection waits for this write.
+            // After the timeout, do not retry with a newer ring, because garbage collection waits for this write
+            // to end.
             Event::RingChanged { member, .. } if surroundings.has_timed_out() => {
                 self.record_failure(member, String::from("it has a newer ring"), surroundings);
             }
@@ -225,8 +226,9 @@ impl WriteMachine {
         self.tally.members_without_copy()
     }
 
-    /// Processes a check that has confirmed that some of the `checked` members are `down`. Returns whether the write is complete.
-    /// If not, the others get the object again, and the caller repeats the check later.
+    /// Processes the result of an outage check: of the `checked` members, those in `down` are confirmed to be
+    /// down. Returns whether the write is complete. If it is not, the object is resent to the other checked
+    /// members whose requests have failed, and the caller repeats the check later.
     pub fn on_outages_checked(
         &mut self,
         checked: &[MemberIndex],
@@ -238,7 +240,7 @@ impl WriteMachine {
             return true;
         }
         for &member in checked.iter().filter(|member| !down.contains(member)) {
-            // Without a failure, the last request is still in flight.
+            // If no failure is recorded for the member, its last request is still in flight, so do not resend.
             let has_failed = self.failures.reasons.extract_if(.., |(failed, _)| *failed == member).count() > 0;
             if has_failed {
                 self.send(member, surroundings);

@@ -4,10 +4,11 @@
 //! a peer that is slower in several recent intervals. The marks reveal CPU throttling, delay and packet loss alike.
 //! [`ranking`](crate::ranking) combines the marks of all nodes.
 //!
-//! A delay that the workload causes marks no peer, because it would follow the lead from node to node. Each node therefore reports how
-//! long its own work has kept it busy, and that time does not count against it.
+//! A peer must not be marked for a delay that its workload causes. The mark would move the leadership to another
+//! node, and the workload and its delay would move with it. Each node therefore reports how long its own work has
+//! kept it busy, and that time does not count against it.
 //!
-//! A node judges its commits itself, because only it can tell them from the network.
+//! Each node judges the speed of its own commits, because its peers cannot tell a slow commit from a slow network.
 
 mod mark;
 #[cfg(test)]
@@ -106,8 +107,9 @@ struct PeerState {
 struct History {
     /// The newest first.
     values: VecDeque<Duration>,
-    /// The third highest value, or a higher one while there are few. It rises before a [`Mark`] can be set, so that a delay that all
-    /// nodes share marks none.
+    /// The third highest value, or a higher one while there are few values. It rises after fewer slow intervals
+    /// than a [`Mark`] needs. If all nodes share a delay, the baseline therefore rises first, and no node is
+    /// marked.
     high: Option<Duration>,
 }
 
@@ -178,7 +180,8 @@ impl Slowness {
 
     /// Returns whether this node's commits may be slow. The reports of its peers must then be up to date.
     fn judge_self(&mut self, now: Duration, own: OwnSample, peers: &BTreeMap<MemberIndex, PeerSample>) -> bool {
-        // After a stall, the work that has queued up meanwhile is no excuse.
+        // If a stall of the whole process explains most of the lateness, report no busy time. The work that has
+        // queued up during a stall must not excuse this node's delay.
         let busy = if own.stall * 2 > own.lateness { Duration::ZERO } else { own.lateness };
         self.busy.record(busy);
         self.overload.record(now, busy > BUSY_TOLERATED);
@@ -193,8 +196,9 @@ impl Slowness {
         !self.slow_commits.is_set() && self.slow_commits.is_in_doubt(now)
     }
 
-    /// Returns one of the usual round trips of each peer, in ascending order. Returns none while many are unknown, because the known
-    /// ones may all be in one zone. For the same reason, a peer still counts while it is down.
+    /// Returns each peer's usual round trip, in ascending order. The result is empty while many peers have not
+    /// been measured, because the measured ones may all be in one zone. For the same reason, a peer that is down
+    /// is still included.
     fn usual_times(
         &self,
         peers: &BTreeMap<MemberIndex, PeerSample>,
@@ -218,7 +222,8 @@ impl PeerState {
         }
     }
 
-    /// Records the verdict of one interval. A check ends with its result.
+    /// Records the verdict of one interval. If that sets, confirms or clears the mark, the peer needs no more
+    /// extra pings.
     fn judge(&mut self, now: Duration, is_slow: bool) {
         if self.mark.record(now, is_slow) {
             self.check_intervals_left = 0;
@@ -262,8 +267,8 @@ fn exceeds(time: Duration, usual: Duration, tolerated: Duration) -> bool {
     time > usual + usual.max(tolerated)
 }
 
-/// Returns the median of sorted times, without that of one member. Of two middle values, it is the higher, so that the larger of
-/// two zones does not mark the other.
+/// Returns the median of the sorted `times`, ignoring the time of `excluded`. Of two middle values, it returns the
+/// higher, so that the nodes of the larger of two zones do not mark those of the smaller zone.
 fn median_without(times: &[(Duration, MemberIndex)], excluded: MemberIndex) -> Option<Duration> {
     let mut others = times.iter().filter(|(_, member)| *member != excluded).map(|&(time, _)| time);
     others.nth(others.clone().count() / 2)

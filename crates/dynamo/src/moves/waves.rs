@@ -1,11 +1,12 @@
 //! Groups the moves of a rebalance into *waves*.
 //!
-//! A moving partition is slower for clients, because it has two lists, so few partitions should move at a time. But every epoch ends all
-//! read leases and interrupts garbage collection, so there should be few epochs. Each *receiver*, a member that must copy partitions,
-//! therefore gets [`WAVE_SECONDS`] of work. When half of them have done that much, a single epoch switches all filled partitions, and
-//! gives every receiver more work.
+//! A moving partition is slower for clients, because it has two lists, so few partitions should move at a time.
+//! But every epoch ends all read leases and interrupts garbage collection, so there should be few epochs. Each
+//! *receiver*, a member that must copy partitions, therefore gets [`WAVE_SECONDS`] of work. When half of the
+//! receivers have done that much work, a single epoch switches reads to the new lists of all filled partitions,
+//! and gives every receiver more work.
 //!
-//! Partitions that have lost a replica wait for no wave.
+//! A partition that has lost a replica does not wait for a wave.
 
 use super::{Decision, PartitionSizes, Reports, report_of};
 use crate::preference::MemberIndex;
@@ -14,10 +15,11 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 const WAVE_SECONDS: u64 = 30;
-/// A receiver gets other partitions in place of stalled ones, until this many waves have stalled.
+/// If a receiver's moves stall, it gets other partitions to copy, until its stalled moves add up to this many
+/// waves.
 const STALLED_WAVES_MAX: u64 = 3;
-/// A receiver that already has the data is faster than the rate limit. Its waves grow by at most this factor, because it may lack the
-/// next partitions.
+/// A wave is sized by the receiver's measured rate, up to this multiple of the rate limit. A receiver that already
+/// has the data syncs faster than the rate limit, but may lack the data of its next partitions.
 const SPEEDUP_MAX: u64 = 16;
 /// Maximum number of partitions that move concurrently. A moving partition has two lists, and the document must fit in a
 /// `ConfigMap`.
@@ -130,8 +132,9 @@ impl Wave<'_> {
         self.ring.lost_replicas(&self.ring.partitions[partition]) > 0
     }
 
-    /// Sorts moves. First come those that replace a lost replica, then those that spread replicas over more zones or hosts, and then
-    /// those that relieve a member that is down, or that is the fullest after the earlier moves.
+    /// Sorts moves by urgency. First come the moves that replace a lost replica, and then the moves that spread
+    /// replicas over more zones or hosts. The remaining order depends on the member that gives up the partition:
+    /// first a member that is down, and then the member that stores the most data after the earlier moves.
     fn by_urgency(&self, partitions: Vec<usize>) -> Vec<usize> {
         let domains = |list: &[MemberIndex]| {
             let members = list.iter().filter_map(|&member| self.ring.member(member));

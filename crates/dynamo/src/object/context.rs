@@ -65,10 +65,12 @@ impl Context {
         dot.counter <= self.get(dot.actor)
     }
 
-    /// Returns the context for the client of a write, which has sent this context and got `dot`.
+    /// Returns the context to give to a client after its write. `self` is the context that the client sent, and
+    /// `dot` identifies the write.
     ///
-    /// Nothing prunes a context that only passes from write to write, so a large one starts again with `dot`. That revives nothing,
-    /// because the write has already replaced the values that it covered.
+    /// A context that a client only passes from one write to the next is never pruned. Once it is large, it is
+    /// therefore replaced by a context with only `dot`. No old value reappears as a result, because the write has
+    /// already replaced the values that the large context covered.
     #[must_use]
     pub fn after_write(mut self, dot: Dot) -> Self {
         if self.counters.len() > Self::CHAINED_ACTORS_MAX {

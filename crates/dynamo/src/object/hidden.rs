@@ -1,5 +1,6 @@
-//! *Hidden siblings*: the live strings that a get returns, but `GET` does not, because a concurrent write has a later
-//! timestamp. That write may be a deletion, or have expired, so a key can exist without being [visible](Object::visible).
+//! *Hidden siblings*: live strings that Dynamo's get returns, but Redis's `GET` does not, because a concurrent
+//! write has a later timestamp. The later write may be a deletion, or its value may have expired. A key can
+//! therefore exist without being [visible](Object::visible).
 
 use super::visible::{is_collection, pack_string};
 use super::{Kind, Object, Payload, Value};

@@ -19,8 +19,9 @@ pub struct Shown<'a> {
 }
 
 impl Object {
-    /// Selects the live strings that `after` does not cover, as far as `accepts` returns `true` for them. The resulting context can be
-    /// passed as `after` to continue, even if the object changes meanwhile.
+    /// Selects the live strings that `after` does not cover. If `accepts` rejects a value, that value and the
+    /// later values of its actor are left out. To get the remaining values, pass the resulting context as `after`.
+    /// This works even if the object changes meanwhile.
     #[must_use]
     pub fn show(&self, after: &Context, now_ms: u64, mut accepts: impl FnMut(&Value) -> bool) -> Shown<'_> {
         let is_current = self.is_current();
@@ -45,12 +46,14 @@ impl Object {
                 }
                 counter += 1;
             }
-            // If not all entries fit, those of lost values come first: a write that replaced only the winner would revive them.
+            // If not all entries fit in the context, prefer those whose values have lost to an overwrite. A write
+            // that replaced only the winning value would make the losers visible again.
             covered.push(((entry.values.is_empty(), has_current), (actor, counter.max(after.get(actor)))));
         }
         covered.retain(|(_, (_, counter))| *counter > 0);
         covered.sort_by_key(|(priority, _)| *priority);
-        // A full context cannot advance. Its client must first replace the values that it has.
+        // A full context cannot cover further actors, so another call would make no progress. The client must
+        // first replace the values that it has received.
         shown.has_more &= covered.get(Context::ACTORS_MAX).is_none_or(|((is_obsolete, _), _)| *is_obsolete);
         shown.context = covered.into_iter().take(Context::ACTORS_MAX).map(|(_, entry)| entry).collect();
         shown.values.sort_by_key(|value| value.timestamp);

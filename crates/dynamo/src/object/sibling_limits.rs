@@ -33,7 +33,8 @@ impl SiblingLimits {
         stored.count > self.count_max || stored.bytes > self.bytes_max
     }
 
-    /// Checks a put that changes `before` to `after`. Beyond the limits, it must not make matters worse.
+    /// Checks that a put, which changes `before` to `after`, stays within the limits. If `before` already exceeds
+    /// a limit, the put must not exceed it further. A put that merges siblings is exempt from the size limit.
     ///
     /// # Errors
     /// Fails with the number of siblings that a get shows.

@@ -104,8 +104,9 @@ impl Object {
         self.siblings().filter(move |(dot, value)| is_current(*dot, value)).map(|(_, value)| value)
     }
 
-    /// Returns a test for whether a sibling has not lost. An overwrite loses to any later one. Other values lose only to a later
-    /// [blind](Actor::blind) one, which had no way to replace them.
+    /// Returns a predicate for whether a sibling is current, which means that it has not lost to an overwrite. An
+    /// overwrite loses to any later overwrite. Any other value loses only to a later [blind](Actor::blind)
+    /// overwrite, because a blind overwrite had no way to replace the value.
     pub(super) fn is_current(&self) -> impl Fn(Dot, &Value) -> bool + use<> {
         let [latest, latest_blind] = self.latest_overwrites();
         move |dot, value| Some((value.timestamp, dot)) >= if value.is_overwrite { latest } else { latest_blind }
@@ -285,8 +286,9 @@ impl Object {
         self
     }
 
-    /// Returns whether garbage collection could leave this object without a [claim](Self::claimed). A dead object may already have been
-    /// chosen for removal, which only a change of the object prevents.
+    /// Returns whether the object needs a new [claim](Self::claimed), because it has none or garbage collection
+    /// could remove the one that it has. A dead object may already have been chosen for removal, and only a change
+    /// of the object prevents that removal.
     #[must_use]
     pub fn needs_claim(&self, now_ms: u64) -> bool {
         !self.is_transactional() || self.visible(now_ms).is_none()

@@ -105,8 +105,11 @@ impl Object {
         Some(Visible { object: self, is_single_value, kind, expires_at_ms })
     }
 
-    /// Returns the sibling with the highest (timestamp, dot). The last write wins, even if it is a tombstone or has expired. But a put
-    /// does not win over a collection that existed at its time: it would have been refused if its coordinator had known of it.
+    /// Returns the sibling with the highest (timestamp, dot). The last write wins, even if it is a tombstone or
+    /// has expired.
+    ///
+    /// There is one exception: a put does not win over a collection that existed at the time of the put. The put's
+    /// coordinator would have refused the put if it had known of the collection.
     pub(super) fn winner(&self) -> Option<&Value> {
         self.only_sibling().or_else(|| {
             let order = |(dot, value): &(Dot, &Value)| (value.timestamp, *dot);

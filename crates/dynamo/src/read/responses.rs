@@ -131,7 +131,9 @@ impl Responses {
             return Conclusion::NeedsObjects;
         }
         let executed = summaries.iter().map(|(_, summary)| summary).find(|summary| !summary.reply.is_empty());
-        // A responder reports the flushes that it knows before its response, and the executing replica may have missed one.
+        // The replica that executed the command may have missed a flush, so use its reply only if it knew of the
+        // latest one. This node knows every responder's flushes, because a responder reports them before it
+        // responds.
         let current = executed.filter(|summary| summary.flushed >= flush_time());
         let may_need_write_back = is_strict && is_lease_holder_missing;
         if let Some(summary) = current.filter(|_| !may_need_write_back) {

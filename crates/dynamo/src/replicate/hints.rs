@@ -16,10 +16,13 @@ pub(super) struct Hints {
 }
 
 impl WriteMachine {
-    /// Asks the next reachable fallback to store a hint for a member. If none is left, this node keeps a hint that does not count.
+    /// Asks the next reachable fallback to store a hint for a member. If no fallback is left, this node keeps a
+    /// hint that does not count toward the quorum.
     ///
-    /// A member that reports a full disk gets only hints that count. The delivery of any hint may use the reserves of full disks,
-    /// because it does not know whether the write was acknowledged. Anti-entropy updates the member once it has space.
+    /// If the member has reported a full disk, a hint is stored only if it can count toward the quorum. The reason
+    /// is that delivering a hint may use up the space that a full disk holds in reserve, because the delivery does
+    /// not know whether the write was acknowledged. Without a hint, anti-entropy updates the member once it has
+    /// space.
     pub(super) fn request_hint(&mut self, target: MemberIndex, surroundings: &impl Surroundings) {
         if self.hints.targets.contains(&target) || self.tally.has(target) {
             return;
@@ -45,7 +48,9 @@ impl WriteMachine {
         self.request_hint(target, surroundings);
     }
 
-    /// An optional hint is offered to only one fallback. In a long outage, all of them are at their limit.
+    /// Handles a hint that a fallback has failed to store. A required hint goes to the next fallback. An optional
+    /// hint is offered to only one fallback, because in a long outage all fallbacks are at their limit for such
+    /// hints.
     pub(super) fn record_failed_hint(&mut self, hint: Hint, surroundings: &impl Surroundings) {
         if hint.is_optional {
             self.hints.skipped.push(hint);

@@ -9,7 +9,8 @@ const SLOW_INTERVALS_TO_SET: u32 = 6;
 const SLOW_INTERVALS_TO_CONFIRM: u32 = 4;
 /// This many slow intervals make it worthwhile to measure more often.
 const SLOW_INTERVALS_TO_SUSPECT: u32 = 2;
-/// A mark ends only if this many intervals have not confirmed it. They suffice to confirm any fault that can set a mark.
+/// A mark is cleared only after this many intervals without a confirmation. That is long enough for any fault that
+/// can set a mark to confirm it.
 const INTERVALS_TO_CLEAR: u8 = 24;
 
 /// Whether something is slow. Only intervals with a measurement count.
