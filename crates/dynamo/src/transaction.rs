@@ -164,7 +164,8 @@ pub struct Proposal {
     pub previous_writes: Items,
     /// If set, the batch is an intent: acceptance by a quorum does not decide it.
     pub condition: Option<CommitCondition>,
-    /// All [`Receipts`] of the slot, encoded. Only leaders decode them. An intent adds none, so they hold even if it aborts.
+    /// All [`Receipts`] of the slot, encoded. Only leaders decode them. An intent adds no receipt, so the receipts
+    /// stay valid even if the intent aborts.
     pub receipts: Bytes,
 }
 
@@ -184,8 +185,9 @@ pub enum Message {
     },
     /// Accept a batch, durably.
     Accept(Proposal),
-    /// Apply the previous batch, and then accept this one only if the local copies of these keys match the leader's hashes. Its items
-    /// may have [patches](patch) against those copies in place of objects.
+    /// Apply the previous batch, and then accept this one only if the local copies of these keys match the
+    /// leader's hashes. Instead of a whole object, an item of the batch may have one of the [patches](patch)
+    /// against those copies.
     AcceptIfCopiesMatch(Proposal, Vec<(Bytes, u64)>),
     /// This batch is decided: apply it.
     Decided(BatchId),

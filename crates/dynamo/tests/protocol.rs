@@ -1,4 +1,4 @@
-//! Drives the machines of quorum writes and reads through random orders of events, and checks the conditions of
+//! Drives the state machines of quorum writes and reads with events in random order. Checks the conditions of
 //! `docs/contributing/protocol.md` against what has really happened.
 
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
@@ -15,7 +15,7 @@ use std::sync::Arc;
 use uuid::Uuid;
 
 const MEMBERS: u16 = 6;
-/// A request that needs more steps than this does not end.
+/// A request that needs more steps than this is assumed to run forever.
 const STEPS_MAX: usize = 2000;
 
 /// The source of all decisions in one history. It repeats its numbers, so a fault may recur forever.

@@ -1,4 +1,5 @@
-//! Whole rings in which each node measures its peers, and all rank the replicas by the resulting marks.
+//! Tests whole rings. Each node measures its peers and marks the slow ones, and all nodes rank the replicas by
+//! those marks.
 
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
 
@@ -34,7 +35,8 @@ fn ring(nodes: u16, n: u8) -> Ring {
     ring
 }
 
-/// Returns the standings after two seconds in which round trips take `extra_ms` longer. Between zones, they take 3 ms anyway.
+/// Returns each node's standing after two seconds of measurements. `extra_ms` returns the delay that is added to
+/// the round trips between two nodes. Round trips between zones take another 3 ms.
 fn measure(nodes: u16, extra_ms: impl Fn(u16, u16) -> u64) -> Vec<Standing> {
     let standing = |node: u16| {
         let sample = |peer: u16| {

@@ -24,7 +24,8 @@ use std::time::Instant;
 
 /// The space reserved for deletions is the size of the largest shard divided by this number.
 const DELETIONS_DIVISOR: u64 = 4;
-/// The size that a journal usually reaches at most. fjall seals it only at the first flush after it is due.
+/// The usual maximum size of a journal. A journal grows beyond the size at which it is due to be sealed, because
+/// fjall seals it only at the next flush.
 const JOURNAL_BYTES_MAX: u64 = SEALED_JOURNAL_BYTES_MIN / 4 * 5;
 /// Time constant of the moving average of a tree's write rate.
 const RATE_WINDOW_SECONDS: f64 = 20.0;

@@ -28,8 +28,9 @@ pub enum Keyspace {
     Slots,
     /// The index of the objects that expire or are deleted. Every key starts with [`INDEX_PREFIX`].
     ///
-    /// On disk, it shares the tree of [`Slots`](Keyspace::Slots), where earlier releases ignore it. After a rollback, they would never
-    /// flush a tree that they do not know, and so could not delete any journal.
+    /// On disk, the index shares the tree of [`Slots`](Keyspace::Slots), where earlier releases ignore it. A tree
+    /// of its own would be a problem after a rollback: an earlier release never flushes a tree that it does not
+    /// know, and so could not delete any journal.
     Index,
 }
 
@@ -206,7 +207,7 @@ pub struct DiskUsage {
     pub shards: u64,
     /// Number of full compactions since the engine was opened.
     pub full_compactions: u64,
-    /// How long commits have waited for flushes and compactions since then, in microseconds.
+    /// How long commits have waited for flushes and compactions since the engine was opened, in microseconds.
     pub stalled_micros: u64,
 }
 

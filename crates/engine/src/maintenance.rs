@@ -25,11 +25,13 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const RELEASE_BYTES_MAX: u64 = 16 << 20;
 /// Replaces `RELEASE_BYTES_MAX` on a full disk.
 const RELEASE_BYTES_MIN: u64 = 256 << 10;
-/// Each release flushes the metadata tree, and every fourth flush rewrites that tree. Replaced tables and flushed memtables therefore
-/// wait for the next release for up to this long, while clients may still fill `AMPLE_SPACE_BYTES`.
+/// How long replaced tables and flushed memtables may wait for the next release. The delay applies only while
+/// clients may still write at least `AMPLE_SPACE_BYTES`. It saves work: each release flushes the metadata tree,
+/// and every fourth flush rewrites that tree.
 const RELEASE_DELAY: Duration = Duration::from_secs(5);
 const AMPLE_SPACE_BYTES: u64 = 1 << 30;
-/// A memtable is flushed for lack of disk space only if it has this size, and 1/`EARLY_FLUSH_DIVISOR` of the size of its tree.
+/// A memtable is flushed for lack of disk space only if it has at least this size, and at least
+/// 1/`EARLY_FLUSH_DIVISOR` of the size of its tree.
 const EARLY_FLUSH_BYTES_MIN: u64 = 128 << 10;
 const EARLY_FLUSH_DIVISOR: u64 = 32;
 /// When the same sealed journal has been the oldest for this long, all memtables are flushed. Otherwise an idle tree would keep
@@ -102,8 +104,11 @@ impl Maintenance {
         self.flush(tree)
     }
 
-    /// Flushes a tree. A flush drops only the values that were overwritten before the last release. Nearly all that is written to the
-    /// transaction records is overwritten within milliseconds, so this function releases before it flushes them.
+    /// Flushes a tree.
+    ///
+    /// A flush drops only the values that were overwritten before the last call of `release_obsolete`. In the tree
+    /// of the transaction records, nearly every value is overwritten within milliseconds. This function therefore
+    /// always calls `release_obsolete` before it flushes that tree.
     fn flush(&mut self, tree: &Tree) -> Result<bool, fjall::Error> {
         if tree.id() == self.store.tree(Keyspace::Slots).id() || self.is_release_due() {
             self.release_obsolete()?;
@@ -113,7 +118,8 @@ impl Maintenance {
 
     fn is_release_due(&self) -> bool {
         let unreleased_bytes = self.store.committed_bytes.load(Relaxed) - self.released_at_bytes;
-        // A journal that is due must be sealed before it has filled the disk.
+        // A release seals the journal if it is due. Release more often as the disk fills, so that the journal is
+        // sealed before it has filled the disk.
         let bytes_max = (self.accounting.latest().writable_bytes / 4).clamp(RELEASE_BYTES_MIN, RELEASE_BYTES_MAX);
         unreleased_bytes >= self.store.write_buffer_bytes.min(bytes_max)
     }
@@ -159,8 +165,10 @@ impl Maintenance {
         self.accounting.measure(&store, &self.compactions)
     }
 
-    /// Flushes memtables that take much of the remaining disk space. A memtable counts as used space, including its overwritten and
-    /// removed values, and no compaction can free those. On a full disk, no write would ever trigger the flush.
+    /// Flushes memtables that take much of the remaining disk space.
+    ///
+    /// A memtable counts as used space, including its overwritten and removed values, and no compaction can free
+    /// those values. On a full disk, no write would ever trigger the flush that frees them.
     fn flush_if_space_is_short(&self) -> Result<(), fjall::Error> {
         if self.store.memtable_bytes() <= self.accounting.latest().writable_bytes / 2 {
             return Ok(());

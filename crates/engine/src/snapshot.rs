@@ -40,10 +40,13 @@ impl PinnedRange {
         let pin_tree = |(shard, part): (Option<usize>, ScanRange)| {
             let tree = &store.tree_for_shard(space, shard).keyspace.tree;
             let version = tree.get_version_history_lock().get_version_for_snapshot(seqno);
-            // The split drops tables of the original tree, which can expose overwritten entries.
+            // Only a shard may be read in its current version. The original tree may not, because the split drops
+            // its tables, which can expose overwritten entries.
             let current = shard.map(|_| tree.clone());
             let read = move |bounds: Bounds| -> Entries {
-                // A range seeks in every run of tables, without filters. A key needs that only if it is missing, or has changed since.
+                // A range read is slow, because it seeks in every run of tables and uses no filters. So try a
+                // point lookup for a single key. The range read is needed only if the key is missing, or has
+                // changed since the snapshot was taken.
                 if let (Bound::Included(key), Bound::Included(last)) = &bounds
                     && key == last
                     && let Some(entry) = version.active_memtable.get(key, seqno).or_else(|| {
@@ -78,7 +81,8 @@ impl RangeSnapshot for PinnedRange {
     }
 
     fn mark_short_lived(&mut self) {
-        // The pin still shows that replaced tables may occupy disk space, but it precedes no compaction.
+        // Keep a pin, so that the disk accounting knows that replaced tables may still occupy space. Its sequence
+        // number is so high that no full compaction waits for it.
         self._pin = self.store.pin(SeqNo::MAX - 1);
     }
 

@@ -44,7 +44,7 @@ pub(super) struct Store {
     pub(super) write_buffer_bytes: u64,
     /// Total size of the keys and values committed since the store was opened.
     pub(super) committed_bytes: AtomicU64,
-    /// How long commits have stalled since then.
+    /// How long commits have stalled since the store was opened.
     pub(super) stalled_micros: AtomicU64,
     /// Total size of the memtables that are being flushed.
     flushing_bytes: AtomicU64,
@@ -324,7 +324,8 @@ impl Store {
         // meantime, but those of at most `bytes_min` would free too little memory.
         let is_over_budget = self.is_over_budget();
         let bytes_min = self.largest_memtable_bytes() / 16;
-        // During a full compaction, level 0 can take only a few more tables. Such a tree is flushed only if it `is_oversized`.
+        // During a full compaction, level 0 of the tree can take only a few more tables. A tree that is being
+        // fully compacted is therefore flushed only if it `is_oversized`.
         let is_worth_flushing =
             |tree: &Tree| tree.memtable_bytes.load(Relaxed) > bytes_min && !tree.is_compacting_fully.load(Relaxed);
         let candidates =

@@ -48,7 +48,8 @@ const ENTRY_OVERHEAD_BYTES: u64 = 10;
 const BLOCK_OVERHEAD_BYTES: u64 = 48;
 /// Lower bound of an entry's size: the 8-byte token (key hash) at the start of its key, and the entry's header.
 const ENTRY_BYTES_MIN: u64 = 16;
-/// The size that is assumed at most for a removed entry of the index. The other entries of its tree can be far larger.
+/// Upper limit for the estimated size of a removed entry of the index. The estimate is a table's mean entry size,
+/// and the other entries in the index's tree can be far larger.
 const INDEX_ENTRY_BYTES_MAX: u64 = 128;
 
 /// An LSM tree, with the state that the maintenance thread needs for it.

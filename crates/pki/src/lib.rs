@@ -5,7 +5,8 @@
 //! [`Identity`] turns the certificate into rustls configurations that accept only peers of the same cluster. A member receives its
 //! credentials as one [`Bundle`] of files, which [`ReloadableCredentials`] reloads at run time.
 //!
-//! Instead of its member certificate, a node can present to applications a [`ServerCertificate`] from a CA that they already trust.
+//! A node can present a [`ServerCertificate`] to applications instead of its member certificate. That certificate
+//! comes from a CA that the applications already trust.
 //!
 //! The operator signs each version of the hash ring with its [`RingSigner`], and members verify the signature with [`RingKeys`].
 //!

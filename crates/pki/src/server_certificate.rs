@@ -43,8 +43,8 @@ pub const SIDECAR_PROTOCOL: &[u8] = b"annulus";
 pub const SIDECAR_PROTOCOL_2: &[u8] = b"annulus-2";
 /// A sidecar offers this protocol too if it can move a subscriber that has very many subscriptions, or has changed its settings.
 pub const SIDECAR_PROTOCOL_3: &[u8] = b"annulus-3";
-/// A sidecar offers this protocol too if it would rather try another node than use a sick one. It is never selected. A sick node
-/// refuses such a handshake with the alert `no_application_protocol`.
+/// A sidecar also offers this protocol if it prefers trying another node to using a sick one. No node ever selects
+/// this protocol. A sick node refuses a handshake that offers it, with the alert `no_application_protocol`.
 pub const HEALTHY_NODE_PROTOCOL: &[u8] = b"annulus-healthy";
 
 /// Returns the TLS configuration for a sidecar. `authorities` has the CA certificates to trust, in PEM format: the contents of

@@ -6,9 +6,10 @@
 //! block = length:varint  bytes
 //! ```
 //!
-//! `length` and `hash` are those of the object, so a patch never yields a wrong object, whatever it is applied to. The object and the
-//! base end in the same `suffix` bytes. Each 32 KiB before the suffix is one LZ4 block, whose dictionary is the same range of the base.
-//! A block is empty if it equals that range.
+//! `length` and `hash` describe the resulting object, so a patch never yields a wrong object, even if it is
+//! applied to the wrong base. The last `suffix` bytes of the object and of the base are equal. The rest of the
+//! object is divided into blocks of 32 KiB. Each block is compressed with LZ4, using the same range of the base as
+//! its dictionary. A block that equals its range of the base is encoded as empty.
 
 use crate::object::{Reader, put_bytes, put_varint};
 use bytes::{BufMut, Bytes};
@@ -17,10 +18,11 @@ use xxhash_rust::xxh3::xxh3_64;
 
 /// Objects up to this size are always sent whole.
 pub const WHOLE_BYTES_MAX: usize = 256;
-/// Stands for an object of [`previous_writes`](super::Proposal::previous_writes) that the recipient should have from the previous
-/// proposal. The recipient must refuse the proposal if it has not accepted that one.
+/// A placeholder for an object of [`previous_writes`](super::Proposal::previous_writes) that the recipient should
+/// already have from the previous proposal. A recipient that has not accepted the previous proposal must refuse a
+/// proposal with this placeholder.
 pub const OMITTED: &[u8] = &[MARKER];
-/// The first byte of a patch, with which no object starts.
+/// The first byte of a patch. No encoded object starts with this byte.
 const MARKER: u8 = 0xff;
 /// LZ4 looks back at most 64 KiB, which must cover a block and its dictionary.
 const BLOCK_BYTES: usize = 32 << 10;

@@ -1,4 +1,4 @@
-//! Receipts, which make a transaction execute exactly once although it is sent to several leaders.
+//! Receipts, which make a transaction execute exactly once even if it is sent to several leaders.
 //!
 //! The node that forwards a transaction gives it an ID. The batch that executes the transaction also stores a *receipt*: the ID and
 //! the reply. If the sender gets no reply, it sends the transaction to the next leader, which returns the stored reply or, if there is
@@ -67,7 +67,8 @@ pub struct Receipts {
     reply_bytes: usize,
     /// Acknowledged receipts that the last proposal still contains. A takeover finds them again, and must not restore them.
     acknowledged: Vec<TransactionId>,
-    /// Acknowledged receipts that the last proposal omits, until that proposal is decided.
+    /// Acknowledged receipts that the last proposal omits. They are remembered until that proposal is decided,
+    /// because a takeover may still find them in an earlier proposal.
     omitted: Vec<TransactionId>,
 }
 
@@ -120,7 +121,8 @@ impl Receipts {
     /// Records that the last proposal is decided.
     pub fn mark_decided(&mut self) {
         self.omitted = Vec::new();
-        // A node has 16,384 slots, so none may keep the memory of a burst.
+        // Release the memory that a burst of transactions has allocated. A node has 16,384 slots, so it cannot
+        // afford to keep that memory for each of them.
         self.receipts.shrink_to(2 * self.receipts.len());
         self.acknowledged.shrink_to(2 * self.acknowledged.len());
     }

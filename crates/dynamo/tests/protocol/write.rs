@@ -31,7 +31,7 @@ struct World {
     leases: BTreeMap<MemberIndex, Lease>,
     /// The members whose storage has refused the write.
     refused: BTreeSet<MemberIndex>,
-    /// Whether any node has stored the write, even without saying so.
+    /// Whether any node has stored the write, even if the node has not reported that it did.
     is_stored_anywhere: bool,
     /// Whether any request to a member has failed or been overtaken by the timeout.
     has_faults: bool,
@@ -215,7 +215,7 @@ impl History {
     fn finish_store(&mut self, member: MemberIndex) -> Event {
         let reason = String::from("a fault");
         let kind = self.dice.below(12);
-        // Of the following events, these are the ones in which the member may have stored the write.
+        // In the events 0 to 7 below, the member may have stored the write.
         self.world.is_stored_anywhere |= kind <= 7;
         self.world.has_faults |= kind >= 6;
         match kind {
