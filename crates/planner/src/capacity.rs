@@ -7,7 +7,8 @@ use dynamo::ring::{Member, MemberState, Ring};
 
 /// A tenth of each disk is reserved for compaction and for writes that arrive during the move.
 const RESERVE_DIVISOR: u64 = 10;
-/// A node rejects writes in order to keep about this much space free. On a small volume, that happens below `NEARLY_FULL_PERCENT`.
+/// A node rejects writes in order to keep about this much space free. On a small volume, the node therefore
+/// rejects writes before its usage reaches `NEARLY_FULL_PERCENT`.
 pub(super) const NODE_RESERVE_BYTES: u64 = 256 << 20;
 /// A volume is nearly full when a node has used this percentage of it.
 const NEARLY_FULL_PERCENT: u64 = 75;
@@ -25,7 +26,9 @@ pub(super) fn check(desired: &Desired, observed: &Observed, ring: &Ring, step: &
         Step::Publish(next, change) if change.retargeted => (next, change),
         _ => return Vec::new(),
     };
-    // Adding members must work even if all disks are full. It can still overload a member that is alone on its host or in its zone.
+    // Adding members must work even if all disks are full, so a scale-out normally skips the check. The exception
+    // is a member that the scale-out overloads, which can happen if the member is alone on its host or in its
+    // zone.
     let is_scaling_out = next.members.iter().any(|member| is_joining(ring, member))
         && change.leaving == 0
         && next.quorums.n <= ring.quorums.n;

@@ -23,8 +23,8 @@ fn affected_pods<'a>(desired: &Desired, observed: &'a Observed) -> impl Iterator
 
 /// Returns the ordinal of the node to drain, if any. With n = 1, an affected node has the only copy of its data.
 ///
-/// A drain that has started always continues. The operator may have deleted the claim of a drained node, and failed before it deleted
-/// the pod. That node must not accept writes again.
+/// A drain that has started always continues, because a drained node must not accept writes again: the operator
+/// may have deleted the node's claim, and then failed before it deleted the pod.
 pub(super) fn ordinal_to_drain(desired: &Desired, observed: &Observed) -> Option<u32> {
     let is_unreplicated = desired.quorums.n == 1;
     let is_draining = |pod: &Pod| observed.ring().is_some_and(|ring| is_leaving(ring, pod));

@@ -139,7 +139,8 @@ pub(super) fn compute(
     DesiredRing { quorums, copy_bytes_per_second, gone: gone.clone(), ..with_members(desired, members, level) }
 }
 
-/// Returns the rate limit for copying. It is lifted while a rebuild delays the removal of another host, which its provider may force.
+/// Returns the rate limit for copying. The limit is lifted while a rebuild delays the removal of another host,
+/// because the provider may remove that host by force.
 fn copy_bytes_per_second(desired: &Desired, observed: &Observed) -> u64 {
     let is_host_departing = !observed.migration.evicted.is_empty()
         || observed.locations.values().any(|location| location.is_departing);

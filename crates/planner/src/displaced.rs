@@ -1,5 +1,5 @@
-//! Decides when a *displaced* node is rebuilt elsewhere. Its pod cannot start on the host of its local volume, because that host is being
-//! removed, or the spec no longer allows it.
+//! Decides when a *displaced* node is rebuilt elsewhere. A node is displaced if its pod cannot start on the host
+//! of its local volume. Either that host is being removed, or the spec no longer allows the pod to run there.
 //!
 //! A cordon alone displaces no node: providers cordon a whole pool, and only an eviction shows which host is next.
 
@@ -8,7 +8,8 @@ use dynamo::availability::Availability;
 use dynamo::ring::{Member, MemberState, Ring};
 use std::collections::BTreeSet;
 
-/// How long a drain may take to evict the other pods of the host. Once a rebuild has started, they must wait for its end.
+/// How long a rebuild waits for a drain to evict the other pods of the host. Once the rebuild has started, those
+/// pods cannot be evicted until it ends.
 const EVICTION_SECONDS_MAX: u64 = 30;
 
 /// Returns the host of a displaced pod's volume.
@@ -18,7 +19,8 @@ pub(super) fn host<'a>(observed: &'a Observed, pod: &Pod) -> Option<&'a String> 
     pod.unscheduled_seconds.and(migration.evicted.get(ordinal).or(migration.misplaced.get(ordinal)))
 }
 
-/// Returns why a displaced pod may not give up its volume now, if there is a reason. The pods of one host do not wait for each other.
+/// Returns the reason why a displaced pod may not give up its volume now, if any. Displaced pods of the same host
+/// do not wait for each other.
 pub(super) fn blocker(observed: &Observed, ring: &Ring, pod: &Pod) -> Option<String> {
     let own_host = host(observed, pod);
     let is_present = |member: &Member| {
@@ -34,7 +36,8 @@ pub(super) fn blocker(observed: &Observed, ring: &Ring, pod: &Pod) -> Option<Str
     if let Some(absent) = ring.members.iter().find(|member| !is_present(member) && !is_excused(member)) {
         return Some(format!("waiting until {} is healthy", absent.name));
     }
-    // A write may exist only on this volume and in a hint, where the rebuild would not find it.
+    // Wait for the hints that are addressed to the sources of the rebuild. A write may exist only on this volume
+    // and in such a hint, and the rebuild would not find it in the hint.
     let is_source = |id: &[u8]| {
         let mut sources =
             ring.members.iter().filter(|member| member.state != MemberState::Joining && is_present(member));

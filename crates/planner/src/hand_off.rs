@@ -1,8 +1,10 @@
-//! Decides whether there is room to [drain](super::drain) a node that could also be rebuilt. A drain keeps all n replicas, so a host may
-//! fail meanwhile.
+//! Decides whether the other nodes have room to [drain](super::drain) a node, instead of rebuilding it. A drain is
+//! safer: it keeps all n replicas, so the cluster still survives the failure of a host.
 //!
-//! With only n nodes, a temporary one takes the data. It is started first, and joins only if it has a host of its own, and the
-//! [check](VolumeCheck) finds another place for the new volume. Otherwise it could occupy the only place to which the node can return.
+//! If the cluster has only n nodes, a temporary node takes the data. The temporary node is started first. It joins
+//! the ring only if it has a host of its own, and the [check](VolumeCheck) finds another place for the drained
+//! node's new volume. Otherwise the temporary node could occupy the only place to which the drained node can
+//! return.
 
 use super::spread::Places;
 use super::{Action, Desired, Observed, Pod, VolumeCheck, capacity, desired_ring, hosts};
@@ -18,7 +20,7 @@ const NO_PLACE: Room = Room::Lacking("there is no spare host, volume or quota fo
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Room {
     Enough,
-    /// It will be known once this condition holds.
+    /// The answer will be known once this condition holds.
     Unknown(&'static str),
     /// The node must be rebuilt, for this reason.
     Lacking(&'static str),
@@ -54,7 +56,8 @@ fn room_for_temporary_node(desired: &Desired, observed: &Observed, [hosts, zones
     if !migration.has_disposable_volumes {
         return Room::Lacking("the storage class has no provisioner, or retains deleted volumes");
     }
-    // An attempt that the status cannot record, because of an old CRD, would be repeated forever.
+    // `has_started` stays unset if an old CRD keeps the status from recording it. Make no attempt in that case,
+    // because an attempt that is not recorded would be repeated forever.
     if migration.spread.lacks_room || !migration.spread.has_started {
         return NO_PLACE;
     }
@@ -89,7 +92,7 @@ fn fits(desired: &Desired, observed: &Observed, ring: &Ring, drained: &Pod) -> b
     others().all(|pod| is_filled(pod) != Some(true)) && capacity::check(desired, observed, ring, step).is_empty()
 }
 
-/// Returns the host of the temporary node, once that is serving.
+/// Returns the host of the temporary node, once that node is serving.
 pub(super) fn temporary_host<'a>(desired: &Desired, observed: &'a Observed) -> Option<&'a String> {
     let pod = observed.pod(desired.permanent_replicas()).filter(|_| has_temporary_volume(desired, observed))?;
     pod.serving().and(observed.locations.get(&pod.name)).map(|location| &location.host)
@@ -103,7 +106,8 @@ pub(super) fn has_temporary_volume(desired: &Desired, observed: &Observed) -> bo
     observed.migration.spread.has_temporary_volume && desired.needs_temporary_node() && exists
 }
 
-/// Deletes the volume of a temporary node that has been removed. It would tie the next one to the same host.
+/// Deletes the volume of a temporary node that has been removed. Otherwise the volume would tie the next temporary
+/// node to the same host.
 pub(super) fn delete_temporary_volume(desired: &Desired, observed: &Observed, ring: &Ring) -> Option<Action> {
     let ordinal = desired.permanent_replicas();
     let volume = observed.volume(ordinal).filter(|volume| !volume.terminating)?;

@@ -257,11 +257,11 @@ pub struct Migration {
     pub outdated: BTreeMap<u32, String>,
     /// The local volumes whose hosts the pod template no longer allows, by ordinal, each with its host.
     pub misplaced: BTreeMap<u32, String>,
-    /// The local volumes whose pods are unschedulable, and whose hosts are deleted or [departing](Location::is_departing), by ordinal,
-    /// each with its host.
+    /// The local volumes whose pods are unschedulable, and whose hosts are deleted or
+    /// [departing](Location::is_departing). Maps each volume's ordinal to its host.
     pub evicted: BTreeMap<u32, String>,
-    /// The local volumes whose pods run on [departing](Location::is_departing) hosts, and so could not start again, by ordinal, each
-    /// with its host.
+    /// The local volumes whose pods still run on [departing](Location::is_departing) hosts, and so could not start
+    /// again if they stopped. Maps each volume's ordinal to its host.
     pub cordoned: BTreeMap<u32, String>,
     /// The ordinals whose claims do not have the volume on which their member last ran.
     pub replaced: BTreeSet<u32>,
@@ -320,7 +320,7 @@ pub enum StoredRing {
 }
 
 impl Desired {
-    /// Number of nodes without the temporary one, which has this ordinal.
+    /// Number of nodes, not counting the temporary node. This is also the ordinal of the temporary node.
     pub(super) fn permanent_replicas(&self) -> u32 {
         self.replicas - u32::from(self.has_temporary_node)
     }
@@ -428,7 +428,8 @@ impl Observed {
             volume_bytes.filter(|bytes| *bytes > 0).unwrap_or(u64::MAX).min(status.disk_bytes_total);
         // Nodes of earlier releases report no `disk_bytes_used`, so fall back to the size of their keys and values.
         let used_bytes = if status.disk_bytes_used > 0 { status.disk_bytes_used } else { status.bytes };
-        // Even with the largest reserve for compaction, a node alone can fill two fifths of its file system.
+        // Detect other files on the file system. Even with the largest reserve for compaction, a node can fill two
+        // fifths of a file system that it has to itself. If the node has less space, the file system is shared.
         let left_bytes =
             used_bytes.saturating_add(if status.disk_full { 0 } else { status.disk_bytes_free }).max(1);
         let is_shared = left_bytes.saturating_add(capacity::NODE_RESERVE_BYTES) < status.disk_bytes_total / 5 * 2;
@@ -446,14 +447,21 @@ impl Observed {
         self.pods.iter().filter_map(Pod::serving).any(|node| node.status.disk_full)
     }
 
-    /// Whether hints must be delivered before a node stops or loses its volume. Full nodes refuse them, and may get space only in that
-    /// way. Without fallbacks, no hint counts toward a quorum, so the replicas have every acknowledged write.
+    /// Whether hints must be delivered before a node stops or loses its volume.
+    ///
+    /// Normally they must. The exception is a cluster with a full disk, because a full node refuses hints, and
+    /// stopping a node or replacing its volume may be the only way to get more space. The exception applies only
+    /// if w is at least 2 and the ring has at most n members. Such a ring has no fallbacks, so no hint counts
+    /// toward a quorum, and the replicas have every acknowledged write.
     pub(super) fn must_deliver_hints(&self, ring: &Ring) -> bool {
         ring.members.len() > usize::from(ring.quorums.n) || ring.quorums.w < 2 || !self.has_full_disk()
     }
 
-    /// Whether the hints for this incarnation may wait for a full node. Their holders keep them until a quorum has their writes, so
-    /// other nodes may stop or lose their volumes meanwhile.
+    /// Whether a full node may be refusing the hints for the incarnation `target`. If `target` is not a member,
+    /// any full node counts.
+    ///
+    /// A node keeps a refused hint until a quorum has the hint's write, so other nodes may stop or lose their
+    /// volumes meanwhile.
     pub(super) fn are_hints_refused(&self, ring: &Ring, target: &[u8]) -> bool {
         match ring.members.iter().find(|member| member.incarnation.as_bytes() == target) {
             Some(member) => self.serving_node(member.incarnation).is_some_and(|node| node.status.disk_full),
@@ -532,12 +540,14 @@ pub struct DiskUse {
     pub used_bytes: u64,
     /// The size of the volume, or of its file system if that is smaller. Never zero.
     pub capacity_bytes: u64,
-    /// The used and free space together, if other files on the file system leave less than `capacity_bytes`. Never zero.
+    /// The sum of the node's used and free space, if other files on the file system reduce that sum to less than
+    /// `capacity_bytes`. Never zero.
     pub shared_bytes: Option<u64>,
 }
 
 impl Pod {
-    /// Whether its node has hints for one of these incarnations, or does not list the targets of its hints.
+    /// Whether its node may have hints for an incarnation that satisfies `is_target`. If the node has hints but
+    /// does not list their targets, the result is `true`.
     pub(super) fn has_hints_for(&self, is_target: impl Fn(&[u8]) -> bool) -> bool {
         self.serving().is_some_and(|ServingNode { status, .. }| {
             status.hints > 0

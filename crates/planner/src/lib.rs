@@ -5,11 +5,15 @@
 //!
 //! The *workload* is the `StatefulSet`, and a *claim* is a PVC. A member is removed only with a [`Proof`] that it holds no data.
 //!
-//! `adopt` reuses the volumes of a deleted cluster, `recover` finds the current ring, `replace` replaces unusable volumes, and `loss`
-//! detects lost data. `processes` adapts the planner to nodes that run without Kubernetes. `hosts` keeps replicas on different
-//! hosts, `tolerance` computes which failures the ring survives, and `evictions` allows drains accordingly. `sickness` interprets
-//! the faults that nodes report, and `hibernation` stops all pods. `migration` replaces volumes that no longer match the spec, or
-//! whose nodes are `displaced`, `spread` decides where the new ones may be, and `hand_off` whether the data moves away first.
+//! `adopt` reuses the volumes of a deleted cluster, `recover` finds the current ring, `replace` replaces unusable
+//! volumes, and `loss` detects lost data. `processes` adapts the planner to nodes that run without Kubernetes.
+//! `hosts` keeps replicas on different hosts, `tolerance` computes which failures the ring survives, and
+//! `evictions` allows drains accordingly. `sickness` interprets the faults that nodes report, and `hibernation`
+//! stops all pods.
+//!
+//! `migration` replaces volumes that no longer match the spec, or whose nodes are `displaced`. `spread` decides
+//! where the new volumes may be. `hand_off` decides whether a node's data moves to other nodes before its volume
+//! is replaced. `volume_check` decides when the check of a new volume is repeated.
 //! `volume_check` decides when the check of a new volume is repeated.
 #![forbid(unsafe_code)]
 
@@ -82,8 +86,10 @@ pub fn plan(desired: &Desired, observed: &Observed, new_hash_key: HashKey) -> Pl
     plan_with(desired, observed, |desired, waiting| decide(desired, observed, new_hash_key, waiting))
 }
 
-/// Like [`plan`], but the action can only rebuild lost replicas or continue a rebalance. It is for a caller that could not execute
-/// the action `failed`, or could not attempt any, and would otherwise make no progress.
+/// Like [`plan`], but the action can only rebuild lost replicas or continue a rebalance.
+///
+/// Use it when the normal plan makes no progress: either the caller could not execute the action `failed`, or it
+/// could not attempt any action.
 #[must_use]
 pub fn plan_repair(desired: &Desired, observed: &Observed, failed: Option<&Action>) -> Plan {
     plan_with(desired, observed, |desired, waiting| decide_repair(desired, observed, failed, waiting))
@@ -241,7 +247,8 @@ fn decide_with_ring(
         waiting.push(loss.reason(&desired.name, &desired.namespace, observed.last_backup.as_ref()));
         return None;
     }
-    // A rebuild publishes one ring after another, which must not delay the other pods of an evicted host.
+    // After an eviction, replace volumes before changing the ring. A rebuild publishes one ring after another, and
+    // the other pods of the evicted host must not wait for all those rings.
     let urgent_step = migration_step.clone().filter(|_| !observed.migration.evicted.is_empty());
     if let Some(action) = migration::replace_empty(desired, observed, ring).or(urgent_step).filter(is_possible) {
         return Some(action);

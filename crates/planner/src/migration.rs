@@ -41,7 +41,7 @@ pub fn places_to_avoid(desired: &Desired, observed: &Observed) -> Crowded {
     if !is_displaced(desired, observed, pod) {
         crowded.hosts.extend(hand_off::temporary_host(desired, observed).cloned());
     } else if volume.stranded.is_none() && !is_locked_out(observed, pod) {
-        // Its host may only be rebooting.
+        // The pod's old host may only be rebooting, so move the pod only to a spare host.
         crowded.hosts.extend(spread::occupied_hosts(desired, observed, ring));
     }
     crowded
@@ -53,7 +53,8 @@ pub fn next_to_replace<'a>(desired: &'a Desired, observed: &'a Observed) -> Opti
     next_volume(desired, observed, observed.ring()?).map(|(_, pod)| pod)
 }
 
-/// Returns how much free space a new volume needs: enough for the largest node, but no more than an empty file system of its size has.
+/// Returns how much free space a new volume needs. It needs enough for the data of the largest node. The result is
+/// capped, so that an empty file system of the new volume's size satisfies it.
 #[must_use]
 pub fn free_bytes_needed(observed: &Observed) -> u64 {
     let disks = observed.pods.iter().filter_map(|pod| observed.disk_use(pod));
@@ -84,8 +85,8 @@ pub fn next_spread(desired: &Desired, observed: &Observed, action: Option<&Actio
     Spread { has_started, over_hosts, over_zones, retries, trial_seconds, lacks_room, has_temporary_volume }
 }
 
-/// Replaces an unsuitable volume that has no data, before its node joins the ring: a new one in a crowded place, or one that a
-/// scale-in has retained.
+/// Replaces an unsuitable volume that has no data, before its node joins the ring. This is either a new volume in
+/// a crowded place, or a volume that a scale-in has retained.
 pub(super) fn replace_empty(desired: &Desired, observed: &Observed, ring: &Ring) -> Option<Action> {
     if let Some(pod) = spread::pod_to_retry(desired, observed, ring) {
         return Some(replacement(
@@ -128,7 +129,8 @@ pub(super) fn next_step(
     let too_small = too_small(desired, observed).filter(|_| {
         (*is_template_outdated || !is_next_displaced) && ordinal_to_drain(desired, observed).is_none()
     });
-    // A refused edit must not delay the rebuild of a volume whose host is deleted. That gets a volume like the old one.
+    // A refused edit of the spec must not delay the rebuild of a node whose host is deleted. That node gets a new
+    // volume like its old one.
     if *is_template_outdated
         && (too_small.is_some() || matches!(check, VolumeCheck::Failing(_)))
         && let Some((volume, pod)) = next.filter(|(volume, _)| is_next_displaced && volume.stranded.is_some())
@@ -165,9 +167,11 @@ pub(super) fn next_step(
     }
 }
 
-/// Returns the steps that concern no data, and so need neither a ring nor a healthy cluster: the `StatefulSet` gets its new claim
-/// template, and claims without data are replaced. The template changes only after the check, so that a mistake in the spec does not
-/// prevent the replacement of a lost volume.
+/// Returns the next of the steps that affect no data, and so need neither a ring nor a healthy cluster. First the
+/// `StatefulSet` gets its new claim template, and then claims without data are replaced.
+///
+/// The template changes only after the check has passed, so that a mistake in the spec does not prevent the
+/// replacement of a lost volume.
 pub(super) fn prepare(
     desired: &Desired,
     observed: &Observed,
@@ -250,7 +254,8 @@ fn blocker(
             }
         });
     }
-    // A template whose pods fail to start must show that while they still have their data.
+    // Finish the rolling restart first. If pods fail to start with the new template, they must fail while they
+    // still have their data.
     if workload.revision.is_empty()
         || observed.pods.iter().any(|pod| rollout::is_outdated(observed, pod, workload))
     {
@@ -261,7 +266,7 @@ fn blocker(
         Some(Room::Unknown(condition)) if has_passed || desired.has_temporary_node => {
             return Some(waiting_until(condition.to_owned()));
         }
-        // The check has not passed, or the drain would have started.
+        // The check has not passed yet: if it had, the drain would have started.
         Some(Room::Unknown(_) | Room::Enough) => return None,
         Some(Room::Lacking(_)) if hand_off::has_temporary_volume(desired, observed) => {
             return Some("the temporary node is being removed".to_owned());
@@ -280,7 +285,8 @@ fn blocker(
     condition_to_await(observed, ring, gone, pod, needs_drain(ring)).map(waiting_until)
 }
 
-/// Returns a reason if a pod has to start again, but could not, and its volume will not be replaced.
+/// Returns a reason if a pod has to start again but cannot run on the host of its volume, and that volume will not
+/// be replaced.
 fn wrong_host(
     desired: &Desired,
     observed: &Observed,
@@ -291,7 +297,8 @@ fn wrong_host(
     let host = observed.migration.misplaced.get(&pod.ordinal)?;
     let is_member_down =
         |pod: &Pod| is_locked_out(observed, pod) && ring.members.iter().any(|member| member.name == pod.name);
-    // A member that is down is rebuilt only if all others are up, and have all its writes.
+    // A member that is down is rebuilt only if all other members are up and have all its writes. Otherwise its pod
+    // must run on its old host again.
     let needs_host = is_member_down(pod)
         && (ring.quorums.w < 2 || observed.pods.iter().filter(|pod| is_member_down(pod)).count() > 1)
         && displaced::blocker(observed, ring, pod).is_some();

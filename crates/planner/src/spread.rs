@@ -1,7 +1,9 @@
 //! Keeps the pods spread over hosts and zones while their volumes are replaced.
 //!
-//! The operator cannot predict the scheduler. So the [check](super::VolumeCheck) must find a place that is not *crowded*, and a pod that
-//! still lands in a crowded place gives up its empty volume and tries again.
+//! A *place* is a host or a zone. A place is *crowded* if it already has enough pods.
+//!
+//! The operator cannot predict the scheduler, so the [check](super::VolumeCheck) must find a place that is not
+//! crowded. If a pod still lands in a crowded place, it gives up its empty volume and tries again.
 
 use super::{Desired, Domain, Observed, Outage, Pod, can_spread};
 use dynamo::availability::Availability;
@@ -14,19 +16,21 @@ const RETRIES_MAX: u32 = 3;
 /// What must be remembered until the last volume is replaced.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Spread {
-    /// Whether the replacements have started. A cluster that is spread only halfway through a move need not stay so.
+    /// Whether the replacements have started. The pods must stay spread if they were spread at the start, but not
+    /// if they only become spread halfway through the replacements.
     pub has_started: bool,
     /// Whether the cluster must survive the loss of a host.
     pub over_hosts: bool,
-    /// Whether it must survive the loss of a zone.
+    /// Whether the cluster must survive the loss of a zone.
     pub over_zones: bool,
     /// Number of empty volumes that were discarded for the current replacement.
     pub retries: u32,
     /// Seconds since a temporary node was first requested for the next replacement, until it joins.
     pub trial_seconds: Option<u64>,
-    /// Whether it could not take the data.
+    /// Whether the temporary node could not take the data.
     pub lacks_room: bool,
-    /// Whether the volume after the last pod's belongs to a temporary node, and is to be deleted after it.
+    /// Whether the volume with the ordinal after the last permanent pod belongs to a temporary node. Such a volume
+    /// is deleted once that node has been removed.
     pub has_temporary_volume: bool,
 }
 
@@ -58,7 +62,8 @@ impl<'a> Places<'a> {
         self.is_relevant() && if self.domain == Domain::Host { over_hosts } else { over_zones }
     }
 
-    /// Whether the next replacement must. An evicted pod always needs a spare host, because its own may only be rebooting.
+    /// Whether the next replacement must keep the pods spread. An evicted pod always needs a spare host, because
+    /// its own host may only be rebooting.
     pub(super) fn is_required(&self) -> bool {
         let is_evicted = self.desired.rebuilds_after_eviction && !self.observed.migration.evicted.is_empty();
         let needs_spare = is_evicted && self.domain == Domain::Host;
@@ -72,7 +77,7 @@ impl<'a> Places<'a> {
             && if self.domain == Domain::Host { spreads_over_hosts != Some(false) } else { zones }
     }
 
-    /// Whether the other pods alone survive the loss of any one place.
+    /// Whether the cluster would survive the loss of any one place without the pod that has this ordinal.
     pub(super) fn survives_without(&self, ordinal: u32) -> bool {
         self.survives(&self.counts(Some(ordinal)))
     }
@@ -111,7 +116,8 @@ impl<'a> Places<'a> {
         can_spread(self.desired.quorums, counts.values().copied())
     }
 
-    /// Returns the places in which a pod would take that ability away, or add no capacity. Its `old` place is never crowded.
+    /// Returns the places that are crowded for a pod. In such a place, the pod would keep the cluster from
+    /// surviving the loss of any one place, or would add no capacity. The pod's `old` place is never crowded.
     fn crowded(&self, ordinal: u32, old: Option<&String>) -> BTreeSet<String> {
         let others = self.counts(Some(ordinal));
         let quorums = self.desired.quorums;
@@ -132,7 +138,8 @@ pub(super) fn crowded(desired: &Desired, observed: &Observed, ordinal: u32) -> C
     Crowded { hosts, zones }
 }
 
-/// Returns the hosts that are no spares. The pods of an evicted host may share one, so those that are being rebuilt do not count.
+/// Returns the hosts that are not spare, because an active member runs on them. Nodes that are being rebuilt do
+/// not count, so that the pods of an evicted host may share one spare host.
 pub(super) fn occupied_hosts(desired: &Desired, observed: &Observed, ring: &Ring) -> BTreeSet<String> {
     let [hosts, _] = Places::all(desired, observed);
     let is_settled = |pod: &&Pod| {
@@ -142,7 +149,8 @@ pub(super) fn occupied_hosts(desired: &Desired, observed: &Observed, ring: &Ring
     observed.pods.iter().filter(is_settled).filter_map(|pod| hosts.of_pod(pod.ordinal)).cloned().collect()
 }
 
-/// Returns a pod whose new volume is in a crowded place, and is still empty. In an outage, any place will do.
+/// Returns a pod whose new volume is in a crowded place, and is still empty. Returns `None` while some partition
+/// has no quorum, because any place will do in an outage.
 pub(super) fn pod_to_retry<'a>(desired: &Desired, observed: &'a Observed, ring: &Ring) -> Option<&'a Pod> {
     let is_crowded = |pod: &&Pod| {
         let is_empty = pod.serving().is_some_and(|node| {
@@ -166,7 +174,7 @@ pub(super) fn pod_to_retry<'a>(desired: &Desired, observed: &'a Observed, ring: 
         .filter(|_| observed.migration.spread.retries < RETRIES_MAX && is_available())
 }
 
-/// Returns the host or zone, such as "host a", that has too many pods although they must stay spread.
+/// If the pods must stay spread, returns a host or zone that has too many of them, such as "host a".
 pub(super) fn overcrowded(desired: &Desired, observed: &Observed) -> Option<String> {
     Places::all(desired, observed).iter().filter(|places| places.is_recorded()).find_map(|places| {
         let counts = Some(places.counts(None)).filter(|counts| !places.survives(counts))?;

@@ -54,7 +54,8 @@ pub(super) fn expand(desired: &Desired, observed: &Observed) -> Option<Action> {
         .volumes
         .iter()
         .filter(|volume| volume.ordinal < desired.replicas && volume.bound && !volume.terminating)
-        // A volume that is to be replaced grows only if it has to, because its replacement may be blocked for a long time.
+        // A volume that is to be replaced normally does not grow. A nearly full one may grow, because its
+        // replacement may be blocked for a long time.
         .filter(|volume| {
             migration::cause(desired, observed, volume).is_none()
                 || (!observed.migration.is_growing && is_nearly_full(observed, volume))
