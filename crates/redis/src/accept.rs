@@ -147,7 +147,9 @@ async fn drain(server: &Server, mut connections: JoinSet<()>) {
     }
 }
 
-/// Sends the clients of a sick node elsewhere. Each step happens only once, because a client that returns has no better node.
+/// Sends the clients of a sick node to other nodes. Sidecars are asked to move first. If the node stays unready,
+/// all connections are closed. Each step happens only once, because a client that returns to this node has no
+/// better one.
 #[derive(Default)]
 struct Evacuation {
     health: Health,

@@ -91,7 +91,8 @@ type Listeners = HashMap<Bytes, Vec<Listener>>;
 #[derive(Debug)]
 struct Listener {
     mailbox: Arc<Mailbox>,
-    /// When it has subscribed. `None`, which precedes all times, if the subscription has come from another node.
+    /// When the client subscribed. `None` if the subscription has moved here from another node. `None` compares as
+    /// earlier than any time.
     since: Option<Instant>,
 }
 
@@ -138,7 +139,7 @@ pub struct Broker {
     local_subscriptions: Mutex<LocalSubscriptions>,
     /// The keyspace event subscriptions of all nodes.
     pub events: EventRegistry,
-    /// Locked while a published message is delivered, and before the listeners.
+    /// Locked while a published message is delivered. Take this lock before the locks of the listeners.
     sequences: Mutex<Sequences>,
     pub(crate) may_have_movable_subscribers: AtomicBool,
 }
@@ -196,8 +197,9 @@ impl Broker {
         self.deliver_published(message, None, Instant::now(), &[])
     }
 
-    /// Delivers a message to those that had subscribed on this node when it was published. Returns the number of deliveries that
-    /// this node counts while the subscribers of the `leaving_runs` [move](handover).
+    /// Delivers a message to the clients that had already subscribed on this node when the message was published.
+    /// Returns the number of deliveries that this node counts. While the subscribers of the `leaving_runs`
+    /// [move](handover), each of them is counted by only one node.
     pub fn deliver_published(
         &self,
         message: &Message,
@@ -205,7 +207,8 @@ impl Broker {
         published_at: Instant,
         leaving_runs: &[u64],
     ) -> u64 {
-        // A history that lacks a message of an earlier release is useless.
+        // A message from a node of an earlier release has no origin, so no history can record it. Drop the
+        // histories, because an incomplete history is useless.
         if origin.is_none() && events::parse_notification_channel(&message.channel).is_none() {
             self.sequences.lock().histories.clear();
         }
@@ -231,7 +234,8 @@ impl Broker {
         delivered
     }
 
-    /// Closes the connections that may have missed something in a gap that has ended at the time `until`.
+    /// Closes the connections that may have missed a message because of `gap`. The gap ended at the time `until`,
+    /// so later subscriptions are not affected.
     pub fn disconnect(&self, gap: &Gap, until: Instant) {
         let mut sequences = self.sequences.lock();
         sequences.histories.retain(|_| !gap.has_messages());
@@ -247,7 +251,8 @@ impl Broker {
         }
     }
 
-    /// Returns whether this node needs a message with this channel and tenant: for a subscriber, or for one that may come.
+    /// Returns whether this node needs a message with this channel and tenant. It does if it has a matching
+    /// subscriber, or keeps a history for subscribers that may move here.
     pub fn has_subscribers(&self, message: &Message) -> bool {
         let mut is_found = !self.sequences.lock().histories.is_empty();
         self.for_each_subscriber(message, |_, _| is_found = true);
@@ -368,7 +373,8 @@ impl Broker {
     }
 
     /// Returns the channels or patterns that have subscribers on this node, each with its number of subscribers.
-    /// Unless `tenant` is empty, the subscribers of other tenants are omitted. The `leaving_runs` count their [moving](handover) subscribers.
+    /// Unless `tenant` is empty, the subscribers of other tenants are omitted. A [moving](handover) subscriber is
+    /// counted by its old node if that node is among the `leaving_runs`, and otherwise by its next node.
     #[must_use]
     pub fn subscribers(
         &self,

@@ -91,8 +91,9 @@ impl KeyEvent {
         Self { key, name: name.to_owned(), fields: Vec::new() }
     }
 
-    /// Returns the marker that stands for unknown events in the database of a stored key, or in all if the key is empty. It disconnects
-    /// their subscribers, and earlier releases ignore it.
+    /// Returns a marker that stands for unknown events. It covers the database of the stored key `key`, or all
+    /// databases if `key` is empty. The marker disconnects the subscribers of those events. Earlier releases
+    /// ignore it.
     #[must_use]
     pub fn lost(key: Bytes) -> Self {
         Self::new(key, LOST)
@@ -328,17 +329,18 @@ impl EventRegistry {
         self.has_subscribers.load(SeqCst) && self.classes().0.has('h')
     }
 
-    /// Whether any client is subscribed to events that are caused by commands. Every write asks this.
+    /// Whether any client is subscribed to events that are caused by commands. Every write calls this method.
     #[must_use]
     pub fn has_subscribers(&self) -> bool {
-        // Reading first keeps the cache line shared among the threads.
+        // Store the flag only if it is not set yet, so that its cache line stays shared among the threads.
         if !self.has_served_writes() {
             self.has_served_writes.store(true, SeqCst);
         }
         self.has_subscribers.load(SeqCst)
     }
 
-    /// Whether any write has asked for subscribers. Until then, a missing announcement has lost no events.
+    /// Whether any write has called `has_subscribers`. Until one has, a missing announcement cannot have caused
+    /// the loss of an event.
     #[must_use]
     pub fn has_served_writes(&self) -> bool {
         self.has_served_writes.load(SeqCst)

@@ -1,4 +1,5 @@
-//! Describes what a node may have missed, so that only the subscribers whom it concerns are disconnected.
+//! A *gap* describes the messages that a node may have missed, so that only the affected subscribers are
+//! disconnected.
 
 use super::events::{
     ALL_DATABASES, database_bit, literal_prefix, matches_command_events, may_start_with,
@@ -11,7 +12,7 @@ use bytes::Bytes;
 use prost::Message as _;
 use std::sync::atomic::Ordering::Relaxed;
 
-/// A gap that concerns more tenants than this concerns all.
+/// A gap that affects more tenants than this is treated as affecting all tenants.
 const TENANTS_MAX: usize = 64;
 
 /// The kinds of messages that are missing. The default value is no gap.

@@ -1,8 +1,11 @@
-//! Lets a subscriber continue on another node when its own shuts down, without missing or repeating a message.
+//! Lets a subscriber continue on another node when its own node shuts down, without missing or repeating a
+//! message.
 //!
-//! Each run of a node numbers the messages that its clients publish. Before a node shuts down, all others start to keep a *history* of
-//! the messages that they receive, and the node receives everything that was published until then. It then closes each connection with
-//! its position in these sequences. The next node delivers whatever follows that position.
+//! A *run* is one process of a node. Each run numbers the messages that its clients publish. Before a node shuts
+//! down, all other nodes start to keep a *history* of the messages that they receive. The leaving node receives
+//! everything that was published until then. It then closes each connection with the connection's *position*: the
+//! number of the last message of each run. The subscriber's next node delivers the messages of its history that
+//! follow that position.
 //!
 //! A subscriber that moves has no node for a moment, but `PUBLISH` and `PUBSUB` must count it exactly once. The leaving node therefore
 //! keeps its subscriptions until all its subscribers have moved. Meanwhile, each message and each query lists that node's run among
@@ -16,11 +19,14 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How long a history is kept. A node closes its connections within seven seconds, and a sidecar then looks for another for five.
+/// How long a history is kept. A leaving node closes its connections within seven seconds, and a sidecar then
+/// looks for another node for five seconds.
 const HISTORY_TIME: Duration = Duration::from_secs(15);
-/// The position in the sequence of a run is forgotten after this time without a message. No history is that old.
+/// The last serial number of a run is forgotten after this time without a message from that run. That is safe,
+/// because no history is kept for so long.
 const POSITION_TIME: Duration = Duration::from_mins(10);
-/// Maximum number of nodes that a [`Position`] remembers. A subscriber may move on while its earlier nodes still count it.
+/// Maximum number of earlier nodes that a [`Position`] remembers. A subscriber may move again while its earlier
+/// nodes still count it.
 const EARLIER_RUNS_MAX: usize = 3;
 /// The memory that a message of the history takes in addition to its contents.
 const MESSAGE_OVERHEAD_BYTES: usize = 160;
@@ -55,7 +61,7 @@ pub(super) struct Sequences {
     latest: BTreeMap<u64, (u64, Instant)>,
     /// This node's run, once its subscribers may leave.
     leaving_run: Option<u64>,
-    /// One for each run that shuts down. They share the contents of their messages.
+    /// One history for each run that is shutting down. The histories share the contents of their messages.
     pub(super) histories: Vec<History>,
 }
 
@@ -69,7 +75,8 @@ pub(super) struct History {
 }
 
 impl Position {
-    /// Whether the connection has already had its chance to get a message.
+    /// Whether the message with this origin is at or before this position. If so, an earlier node has already
+    /// delivered it, provided that the connection was subscribed to it.
     pub(super) fn includes(&self, origin: Origin) -> bool {
         self.serials.get(&origin.run).is_some_and(|serial| origin.serial <= *serial)
     }
@@ -79,7 +86,8 @@ impl Position {
         std::iter::once(self.run).chain(self.earlier_runs.iter().copied())
     }
 
-    /// Adds what the connection had received before it came to this position's node. That node may not have caught up yet.
+    /// Adds what the connection had received before it came to this position's node. This is necessary because
+    /// that node may not yet have received all the messages that the earlier node had delivered.
     fn continue_from(&mut self, earlier: &Self) {
         self.earlier_runs = earlier.runs().take(EARLIER_RUNS_MAX).collect();
         for (&run, &received) in &earlier.serials {
@@ -119,13 +127,15 @@ impl Sequences {
 }
 
 impl Broker {
-    /// Whether a connection that could continue on another node has ever subscribed, or may arrive from one.
+    /// Whether this node may have subscribers that can move between nodes. That is the case if such a connection
+    /// has ever subscribed here, or if one may arrive from another node.
     #[must_use]
     pub fn may_have_movable_subscribers(&self) -> bool {
         self.may_have_movable_subscribers.load(SeqCst)
     }
 
-    /// Starts to keep a history for the subscribers of a run that shuts down. It is dropped if it exceeds `bytes_max`.
+    /// Starts to keep a history for the subscribers of a run that shuts down. The history is dropped if it exceeds
+    /// `bytes_max`.
     pub fn keep_history(&self, run: u64, bytes_max: usize) {
         self.may_have_movable_subscribers.store(true, SeqCst);
         let until = Instant::now() + HISTORY_TIME;

@@ -157,7 +157,8 @@ mod tests {
         zadd zdiffstore zincrby zinterstore zrangestore zrem zremrangebylex zremrangebyrank zremrangebyscore \
         zunionstore";
 
-    /// No memory is reserved for the reply of a write by default, so many large replies could exhaust a node's memory.
+    /// By default, no memory is reserved for the reply of a write. If a write returned data without declaring it,
+    /// many large replies could exhaust a node's memory.
     #[test]
     fn every_write_declares_the_size_of_its_reply() {
         // A blocking command reserves memory for each of its reads.

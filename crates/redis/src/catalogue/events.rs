@@ -197,7 +197,8 @@ mod tests {
         events.into_iter().map(text).collect::<Vec<_>>().join(", ")
     }
 
-    /// A write whose name is not that of an event publishes nothing by default.
+    /// By default, a write publishes an event only if the command's name is also the name of an event. Any other
+    /// write would silently publish nothing.
     #[test]
     fn every_write_declares_its_event() {
         for spec in COMMANDS.iter().filter(|spec| spec.access == Access::Write) {

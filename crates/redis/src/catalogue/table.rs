@@ -76,7 +76,8 @@ impl Spec {
         Some(Self::find(arguments.first()?.as_ref())?.with_subcommand(arguments.get(1).map_or(&[], AsRef::as_ref)))
     }
 
-    /// Returns the properties of this command with its first argument. `ANNULUS` reads, except for its subcommands that write.
+    /// Returns the properties of this command, given its first argument. Only `ANNULUS` depends on that argument:
+    /// it is a read, but its subcommands `PUT` and `DEL` are writes.
     pub(crate) fn with_subcommand(&'static self, subcommand: &[u8]) -> &'static Self {
         match self.id {
             Id::Annulus if subcommand.eq_ignore_ascii_case(b"put") => &ANNULUS_PUT,

@@ -1,9 +1,12 @@
-//! Limits the requests that a node executes concurrently. Beyond what it can finish in time, more concurrency only delays every
-//! request, including those of other nodes and of the operator.
+//! Limits the number of requests that a node executes concurrently. If a node starts more requests than it can
+//! finish in time, it only delays every request, including those of other nodes and of the operator.
 //!
-//! A request needs a *permit*, for which connections wait in turn. A permit expires after one to two intervals between calls of
-//! [`Admission::adjust`], so that requests for an unavailable key cannot use up the limit. Under pressure, such *overdue* requests
-//! count as part of the queue: they may wait at other nodes, and more connections would only lengthen that wait.
+//! Each request needs a *permit*, and connections wait in a queue for their turn to get permits. The time between
+//! two calls of [`Admission::adjust`] is an *interval*. A permit expires after one to two intervals, so that
+//! requests for an unavailable key cannot use up the limit.
+//!
+//! A request whose permit has expired is *overdue*. Under pressure, overdue requests count as part of the queue:
+//! they may be waiting at other nodes, and more connections would only lengthen that wait.
 
 use parking_lot::Mutex;
 use std::collections::VecDeque;
@@ -11,21 +14,25 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-/// With fewer concurrent requests, too few would share each message and each sync.
+/// The lowest limit of concurrent requests. With a lower limit, too few requests would share each message and each
+/// sync.
 const LIMIT_MIN: usize = 64;
 /// The queue has room for at least this many requests.
 const QUEUE_MIN: usize = 16;
-/// The queue is full when it has as many requests as the node finishes in the *tolerated wait*. That time falls to the minimum when
-/// a client gives up, and rises by one step in each interval.
+/// The minimum of the *tolerated wait*. The queue is full when it has as many requests as the node finishes in the
+/// tolerated wait. The tolerated wait falls to this minimum when a client gives up, and rises by
+/// `TOLERATED_WAIT_STEP` in each interval.
 const TOLERATED_WAIT_MIN: Duration = Duration::from_millis(250);
-/// Sidecars give up on a node after two seconds.
+/// The maximum of the tolerated wait. It must be short, because sidecars give up on a node after two seconds.
 const TOLERATED_WAIT_MAX: Duration = Duration::from_secs(1);
 const TOLERATED_WAIT_STEP: Duration = Duration::from_millis(10);
-/// The interval after a late one may be very short, which must not inflate the throughput.
+/// A shorter interval counts as this long. If one call of `adjust` is late, the next interval may be very short,
+/// which would otherwise inflate the measured throughput.
 const INTERVAL_MIN: Duration = Duration::from_millis(100);
 /// Maximum number of permits that a waiting connection gets in one turn.
 const TURN_PERMITS_MAX: usize = 16;
-/// For how many intervals a permit counts toward the limit, and for how many it is remembered.
+/// The number of intervals for which a permit counts toward the limit. After that, it is remembered as overdue
+/// until it is `KNOWN_INTERVALS` old.
 const VALID_INTERVALS: usize = 2;
 const KNOWN_INTERVALS: usize = 8;
 
@@ -123,8 +130,11 @@ impl Admission {
         state.serve_queue();
     }
 
-    /// Starts a new interval. Under pressure, the limit becomes the number of requests that the node finishes in `execution_time`.
-    /// With `None`, it grows however slow the requests are: they then wait for a distant node or a sync, where more concurrency helps.
+    /// Starts a new interval, and adjusts the limit.
+    ///
+    /// `execution_time` is `Some` if the node is under pressure. The limit then becomes the number of requests
+    /// that the node finishes in that time. With `None`, the limit grows, however slow the requests are. Slow
+    /// requests are then waiting for a distant node or a sync, so more concurrency helps.
     pub fn adjust(&self, execution_time: Option<Duration>) {
         let state = &mut *self.0.lock();
         let elapsed = std::mem::replace(&mut state.interval_started, Instant::now()).elapsed().max(INTERVAL_MIN);
@@ -149,7 +159,8 @@ impl Admission {
         self.0.lock().valid_permits() > 0
     }
 
-    /// Returns how many more requests fit into the queue. It accepts requests even when it is full.
+    /// Returns how many more requests fit into the queue. This is not a hard limit: the queue accepts requests
+    /// even when it is full.
     pub(crate) fn vacancies(&self) -> usize {
         self.0.lock().vacancies()
     }

@@ -1,12 +1,16 @@
 //! New connections that an overloaded node has accepted, but does not read yet.
 //!
-//! A node executes the writes that it has read, even if their client has given up. Clients that time out reconnect and repeat them, so
-//! abandoned writes alone can keep a node overloaded. Refusing some writes of a connection would break their order. A held
-//! connection has executed nothing, so it can be refused as a whole.
+//! A node executes the writes that it has read, even if their client has given up. Clients that time out reconnect
+//! and repeat their writes, so abandoned writes alone can keep a node overloaded. Refusing some writes of a
+//! connection would break their order. A held connection has executed nothing, so it can be refused as a whole.
 //!
-//! Further connections wait in the kernel, which hands out the oldest first. After a long overload, that *backlog* has thousands whose
-//! clients have given up. If the node executed their requests, it would never reach a connection in time. It therefore keeps checking
-//! new connections for a while after it has had a backlog. At other times, a client may close its connection without reading.
+//! Further connections wait in the kernel's *backlog*, from which the node accepts the oldest first. After a long
+//! overload, the backlog has thousands of connections whose clients have given up. If the node executed their
+//! requests, it would never reach a connection whose client is still waiting. For a while after a backlog, the
+//! node therefore keeps checking each new connection, and refuses it if its client has closed it.
+//!
+//! At other times, the node serves a closed connection too, because a client may send requests and then close its
+//! connection without reading the replies.
 
 use super::admission::Admission;
 use super::{ClientIo, Endpoints};
@@ -16,7 +20,8 @@ use tokio::time::Instant;
 
 /// Interval between calls of [`HeldConnections::review`] while requests wait for their turn.
 const REVIEW_INTERVAL: Duration = Duration::from_millis(100);
-/// Otherwise a connection is held only until the runtime has noticed whether its client has closed it.
+/// Replaces `REVIEW_INTERVAL` while no requests wait. A connection is then held only until the runtime has noticed
+/// whether its client has closed it.
 const CHECK_TIME: Duration = Duration::from_millis(1);
 /// How long after a backlog new connections are still checked.
 const AFTERMATH: Duration = Duration::from_secs(5);
@@ -25,8 +30,9 @@ const HOLD_MAX: Duration = Duration::from_secs(4);
 /// Maximum number of held connections. Further ones wait in the kernel, because accepting and refusing a connection costs about as
 /// much CPU time as a request.
 const HELD_MAX: usize = 32;
-/// While requests wait for their turn, a review refuses one closed connection for this many vacancies, but at least
-/// `BUSY_REFUSALS_MIN`. Each makes room to accept another one, which a small node cannot afford often.
+/// Limits how many closed connections a review refuses while requests wait for their turn. The limit is the number
+/// of vacancies in the queue divided by this number, but at least `BUSY_REFUSALS_MIN`. Each refusal lets the node
+/// accept another connection, and a small node cannot afford to do that often.
 const VACANCIES_PER_REFUSAL: usize = 64;
 const BUSY_REFUSALS_MIN: usize = 4;
 
@@ -74,13 +80,18 @@ impl<IO: ClientIo> HeldConnections<IO> {
         None
     }
 
-    /// Only a node without waiting requests has the time to work off the kernel's connections.
+    /// Schedules the next review. It comes sooner if no requests wait, because only then does the node have the
+    /// time to work through the kernel's backlog.
     fn schedule_review(&mut self, admission: &Admission) {
         self.next_review = Instant::now() + if admission.has_queue() { REVIEW_INTERVAL } else { CHECK_TIME };
     }
 
-    /// Admits one connection for each vacancy, and at least one. The newest are preferred, because their clients will wait the longest
-    /// for a reply. Refuses those whose clients seem to have given up, a busy node only a few.
+    /// Decides which connections to admit and which to refuse.
+    ///
+    /// Admits one connection for each vacancy in the queue, and at least one. The newest connections are
+    /// preferred, because their clients have the most time left to wait for a reply. Refuses the connections whose
+    /// clients seem to have given up. While requests wait for their turn, it refuses only a few of those in each
+    /// review.
     pub(crate) fn review(&mut self, admission: &Admission) -> Review<IO> {
         let now = Instant::now();
         let was_full = self.is_full();

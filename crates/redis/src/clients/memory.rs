@@ -91,8 +91,8 @@ impl Memory {
         self.can_reserve_reply(0, bytes) || self.can_reserve_reply(self.evictor.reclaim(), bytes)
     }
 
-    /// Returns how much a connection counts at most for replies that have not arrived. A higher estimate could keep its own command
-    /// from reserving the memory for the reply.
+    /// Returns the maximum that a connection counts as its estimate for replies that have not arrived yet. A
+    /// higher estimate could keep the connection's own command from reserving the memory for its reply.
     pub(crate) fn estimate_bytes_max(&self) -> usize {
         self.bytes_max / 4
     }
@@ -238,8 +238,8 @@ impl MemoryReservation {
         memory.admits_reply(bytes).then(|| Self::new(&Arc::new(Account::new(memory.clone())), bytes))
     }
 
-    /// Like [`try_new`](Self::try_new), but may take all free memory. Use it for memory that is released without waiting for a
-    /// client, or by evicting it.
+    /// Like [`try_new`](Self::try_new), but may take all free memory. Use it only for memory whose release does
+    /// not depend on a client, or that evicting the client releases.
     pub(crate) fn try_new_transient(memory: &Arc<Memory>, bytes: usize) -> Option<Self> {
         let fits = memory.held_bytes() + bytes <= memory.bytes_max || memory.admits_reply(bytes);
         fits.then(|| Self::new(&Arc::new(Account::new(memory.clone())), bytes))

@@ -99,7 +99,8 @@ impl Tree {
         self.root.modified_bytes()
     }
 
-    /// Whether new keys share such long prefixes that the tree must not be stored, because later changes could fail.
+    /// Whether new keys share such long prefixes that the inner pages on a path have become too large. Such a tree
+    /// must not be stored, because later changes to it could fail.
     pub(crate) fn has_too_long_prefixes(&self) -> bool {
         self.has_new_large_key && self.root.modified_path_bytes() > PATH_BYTES_MAX
     }

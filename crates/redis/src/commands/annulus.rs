@@ -115,7 +115,8 @@ async fn delete(store: &Store<'_>, key: &Bytes, context: &Bytes) -> Result<Reply
 
 async fn write(store: &Store<'_>, key: &Bytes, write: Write) -> Result<Written, CommandError> {
     match siblings::write(store.cluster()?, &store.stored_key(key), write, store.scope.consistency).await {
-        // Client libraries retry after `CLUSTERDOWN`, which would add the value a second time.
+        // Report the outcome as uncertain instead of as `CLUSTERDOWN`. Client libraries retry after `CLUSTERDOWN`,
+        // which would add the value a second time.
         Err(error @ (RequestError::Unavailable { .. } | RequestError::TimedOut(_))) => {
             Err(RequestError::Uncertain(error.to_string()).into())
         }

@@ -31,7 +31,8 @@ async fn request_pages(store: &Store<'_>, keys: &[Bytes]) -> Result<(), CommandE
     for key in BTreeSet::from_iter(keys) {
         strings.extend(StoredString::open(store, key).await.ok());
     }
-    // Reading up to the limit would hold the locks of all operands for seconds.
+    // Fail early if the operands exceed the read limit. Reading them until the limit is reached would hold the
+    // locks of all operands for seconds.
     if strings.iter().map(StoredString::stored_bytes).sum::<usize>() > READ_SET_BYTES_MAX {
         return Err(read_set_too_large().into());
     }
@@ -125,12 +126,13 @@ impl Accumulator {
 #[derive(Clone, Default)]
 pub(crate) struct Bitmap {
     pub(crate) length: usize,
-    /// The start of each chunk, by offset. All other bytes are zero.
+    /// The leading bytes of each chunk, by the chunk's offset in the string. All other bytes of the string are
+    /// zero.
     pub(crate) chunks: BTreeMap<usize, Vec<u8>>,
 }
 
 impl Bitmap {
-    /// Reads a range of a string, as far as it exists. The range must start at a chunk.
+    /// Reads the part of a range that lies within a string. The range must start at a chunk boundary.
     pub(crate) async fn read(store: &Store<'_>, key: &Bytes, range: Range<usize>) -> Result<Self, CommandError> {
         let mut string = StoredString::open(store, key).await?;
         let range = range.start..range.end.min(string.len());
@@ -157,7 +159,7 @@ impl Bitmap {
         bytes.into()
     }
 
-    /// Appends a string. Fails if the result is too large to be written. This string must end at a chunk.
+    /// Appends `other`. Fails if the result is too large to be written. `self` must end at a chunk boundary.
     pub(crate) fn append(&mut self, other: Self) -> Result<(), CommandError> {
         for (offset, mut chunk) in other.chunks {
             let Some(last) = chunk.iter().rposition(|&byte| byte != 0) else { continue };

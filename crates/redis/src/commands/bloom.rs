@@ -30,7 +30,8 @@ impl Options {
         Self { capacity: 100, error_rate: 0.01, expansion: None, is_scaling: true, may_create: true };
     const DEFAULT_EXPANSION: u32 = 2;
 
-    /// Parses options. Only `BF.INSERT` has those that `BF.RESERVE` takes by position.
+    /// Parses options. Only `BF.INSERT` accepts `CAPACITY`, `ERROR` and `NOCREATE`. `BF.RESERVE` takes the
+    /// capacity and the error rate as positional arguments.
     fn parse(mut self, words: &[Bytes], command: Id) -> Result<Self, CommandError> {
         let is_insert = command == Id::BfInsert;
         let mut words = words.iter();
@@ -69,7 +70,8 @@ fn parse_error_rate(text: &Bytes) -> Result<f64, CommandError> {
     if rate > 0.0 && rate < 1.0 { Ok(rate) } else { Err(CommandError::Fixed("ERR (0 < error rate range < 1)")) }
 }
 
-/// A script that uses RESP2 must receive an integer too.
+/// Returns a Boolean in RESP3, and an integer in RESP2. The type is chosen here, because a script that uses RESP2
+/// must receive an integer too.
 fn boolean(store: &Store<'_>, value: bool) -> Reply {
     if store.scope.protocol == Protocol::Resp3 { Reply::Boolean(value) } else { Reply::Integer(value.into()) }
 }
@@ -184,7 +186,8 @@ pub(crate) async fn debug(store: &Store<'_>, key: &Bytes) -> Result<Reply, Comma
     Ok(Reply::Array([format!("size:{}", header.items)].into_iter().chain(lines).map(Reply::Text).collect()))
 }
 
-/// Parses an iterator: 0 before the header, and then 1 plus the number of bytes of the bit array that have been returned.
+/// Parses the iterator of a dump. It is 0 before the header has been returned. After that, it is 1 plus the number
+/// of bytes of the bit array that have been returned.
 fn parse_iterator(text: &Bytes) -> Result<usize, CommandError> {
     let iterator = integer(text).and_then(|iterator| usize::try_from(iterator).ok());
     iterator.ok_or(CommandError::Fixed("ERR Second argument must be numeric"))

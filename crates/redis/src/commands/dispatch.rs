@@ -46,7 +46,8 @@ pub(crate) async fn execute(
     }
 }
 
-/// Corrects the errors of code that does not know which command it serves. `reservation` is the memory for the parsed arguments.
+/// Adapts an error to the command, because the code that raised the error may not know which command it serves.
+/// `reservation` is the memory for the parsed arguments.
 fn clarify(
     error: CommandError,
     store: &Store<'_>,

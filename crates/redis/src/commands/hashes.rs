@@ -121,7 +121,7 @@ async fn all_fields(
     if has_values && hash.len() <= PART_ELEMENTS {
         entries = hash.entries().await?;
     } else {
-        // A slice of the name would retain the page with the values.
+        // Copy the name, because a slice would keep the whole page in memory, including the values.
         let only_name = |entry: Entry| Entry { key: Bytes::copy_from_slice(&entry.key), value: Bytes::new() };
         while let Some(batch) = hash.next_entries(&mut from, PART_ELEMENTS).await? {
             let batch = batch.into_iter().map(|(entry, _)| if has_values { entry } else { only_name(entry) });
@@ -131,7 +131,7 @@ async fn all_fields(
                 size_of_val(&entries[..]),
                 store.limits().connection_reply_bytes_max,
             )?;
-            // So large a hash is not sorted.
+            // A hash of this size is not sorted for the reply, so its fields can be added in parts.
             if reply.may_divide && entries.len() as u64 >= PART_ELEMENTS {
                 reply.push(build(std::mem::take(&mut entries)))?;
                 bytes = 0;

@@ -10,7 +10,7 @@ use std::ops::Range;
 
 /// The number of elements in a part.
 pub(super) const PART_ELEMENTS: u64 = 1 << 14;
-/// The room for the first line of the reply: its type and its length.
+/// The space that is reserved for the header, the first line of the reply, which has its type and its length.
 const HEADER_BYTES_MAX: usize = 24;
 
 /// An array, a set or a map, which arrives in parts of the same type.
@@ -18,9 +18,10 @@ pub(super) struct LongReply<'a> {
     store: &'a dyn CommandStore,
     protocol: Protocol,
     bytes_max: usize,
-    /// False if a script receives the reply.
+    /// Whether the reply may be built in parts. It may not if a script receives it.
     pub(super) may_divide: bool,
-    /// The room for the header and the elements of all parts so far, or empty.
+    /// The space for the header, followed by the encoded elements of all parts so far. Empty until the first part
+    /// is added.
     encoded: Vec<u8>,
     length: u64,
     is_program: bool,
@@ -45,7 +46,8 @@ impl<'a> LongReply<'a> {
         }
     }
 
-    /// Removes and returns the indexes of the next part, unless that is the last. Going backward, they are the highest.
+    /// Removes the indexes of the next part from `indexes`, and returns them. Returns `None` if the remaining
+    /// indexes form the last part. With `Direction::Backward`, the next part has the highest indexes.
     pub(super) fn next_part(&self, indexes: &mut Range<u64>, direction: Direction) -> Option<Range<u64>> {
         (self.may_divide && indexes.end.saturating_sub(indexes.start) > PART_ELEMENTS).then(|| {
             let part;

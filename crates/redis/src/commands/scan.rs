@@ -185,14 +185,15 @@ pub(crate) async fn flush(
     if store.cluster()?.flush(database).await? {
         return Ok(Reply::OK);
     }
-    // The flush may have hidden most keys already, and a failure leaves some deletions in flight.
+    // Report a failure as partial: the flush may have hidden most keys already, and some deletions may still be in
+    // flight.
     delete_all(store, database).await.map(|()| Reply::OK).map_err(CommandError::into_partial)
 }
 
 /// Deletes the keys of a database, or of all databases, one by one.
 async fn delete_all(store: &Store<'_>, database: Option<Database>) -> Result<(), CommandError> {
     let view = store.cluster()?.ring().ok_or(RequestError::NoRing)?;
-    // A sloppy scan could miss keys.
+    // The scan is strict, because a sloppy scan could miss keys.
     let mut block = Some(0);
     let strict = Consistency { strict: true, ..store.scope.consistency };
     while let Some(from) = block {
@@ -297,7 +298,8 @@ pub(crate) async fn walk(
     let mut visited = 0;
     let mut concurrency = 1;
     let mut occupied = None;
-    // Finding the occupied slots takes a request to every node, so first try to fill the page from one partition, unless that is unlikely.
+    // Finding the occupied slots takes a request to every node, so first try to fill the page from one partition.
+    // A sparse database is unlikely to fill it, so in that case find the occupied slots at once.
     let partitions_before_skipping =
         u32::from(partitions_max == 1 || !database.is_some_and(|database| store.is_sparse(database)));
     while visited < partitions_max {

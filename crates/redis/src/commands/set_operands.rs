@@ -15,7 +15,8 @@ use std::ops::Range;
 
 /// The score of each member of a plain set.
 const PLAIN_SCORE: f64 = 1.0;
-/// [`intersection_size`] first examines this multiple of its limit, and this many times more members in each further step.
+/// In its first step, [`intersection_size`] examines its limit times this many members. Each further step is
+/// larger than the previous one by the same factor.
 const STEP_GROWTH: u64 = 16;
 
 /// A set operation.
@@ -57,8 +58,9 @@ pub(super) enum Operand<'a> {
     Sorted(SortedSet<'a>),
 }
 
-/// Reads the input keys, and returns them in the order in which to combine them. As in Redis, a union or intersection starts with the
-/// smallest set. The order matters, because floating-point addition is not associative. A plain set is always `accepted` too.
+/// Reads the input keys, and returns them in the order in which to combine them. As in Redis, a union or
+/// intersection starts with the smallest set. The order matters, because floating-point addition is not
+/// associative. `accepted` is the type that the keys may have. A plain set is accepted in any case.
 ///
 /// To bound memory use, read results are kept only until their total size exceeds the maximum reply size.
 pub(super) async fn read_inputs<'a>(

@@ -24,7 +24,8 @@ impl SetOperation {
     }
 }
 
-/// Returns at least those members of a set that are in `result`. It reads the whole set only if that is the smaller one.
+/// Returns the members of `set` that are in `result`, and possibly others. If `set` is no larger than `result`,
+/// all its members are returned. Otherwise only the members of `result` are looked up.
 async fn members_among(set: &mut Operand<'_>, result: &HashMap<Bytes, f64>) -> Result<Members, CommandError> {
     if set.len() <= result.len() as u64 {
         return set.members().await;

@@ -76,11 +76,12 @@ impl Trim {
             // The rank of an ID is the number of entries with lower IDs.
             Threshold::MinId(id) => stream.rank(id).await?,
         };
-        // With MAXLEN, newer entries are removed in place of those that the policy retains.
+        // The policy may retain some of the oldest entries. With MAXLEN, newer entries are then removed instead,
+        // so every entry is a candidate.
         let candidates = if matches!(self.threshold, Threshold::MaxLen(_)) { stream.len() } else { excess };
         let mut count = excess.min(self.limit);
         let policy = policy.unwrap_or(DeletePolicy::KeepRef);
-        // With the other policies, Redis also removes parts of nodes.
+        // Round only for KEEPREF. With the other policies, Redis also removes parts of nodes.
         if self.is_approximate && policy == DeletePolicy::KeepRef {
             count = round_down_to_nodes(stream, count).await?;
         }
@@ -90,8 +91,9 @@ impl Trim {
 
 /// Returns how many of the oldest `count` entries would fill whole nodes in Redis.
 ///
-/// No node boundaries are stored, and a transaction cannot read all the entries that it can trim. This function therefore assumes that all
-/// entries have the size of the oldest one, and that only trimming has removed any.
+/// Annulus stores no node boundaries, and cannot compute them, because a transaction can trim more entries than it
+/// can read. This function therefore assumes that all entries have the size of the oldest one, and that entries
+/// have been removed only by trimming.
 async fn round_down_to_nodes(stream: &mut Stream<'_>, count: u64) -> Result<u64, CommandError> {
     if count == 0 || count == stream.len() {
         return Ok(count);
@@ -110,7 +112,8 @@ pub(super) struct AddOptions<'a> {
     only_existing: bool,
     trim: Option<Trim>,
     pub(super) policy: Option<DeletePolicy>,
-    /// The idempotent producer, and the ID of its message unless the content identifies that.
+    /// The ID of the idempotent producer, and the ID of its message. The message ID is `None` with IDMPAUTO, where
+    /// the entry's content identifies the message.
     pub(super) producer: Option<(&'a Bytes, Option<&'a Bytes>)>,
 }
 
@@ -181,7 +184,8 @@ pub(crate) async fn xadd(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply
         return stream.save().await.map(|()| Reply::Text(original.to_string()));
     }
     stream.push(&Entry { id, fields: fields.to_vec() }).await?;
-    // A duplicate also writes the key, so the event cannot be derived from the command.
+    // Publish the event here instead of deriving it from the command. An XADD of a duplicate also writes the key,
+    // but has no event.
     store.notify(&arguments[1], "xadd");
     if let Some(trim) = options.trim
         && trim.apply(&mut stream, options.policy).await? > 0

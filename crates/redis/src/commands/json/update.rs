@@ -24,8 +24,11 @@ pub(crate) enum Arithmetic {
 }
 
 impl Arithmetic {
-    /// The result is an integer if both operands are. As in Redis, integers above `i64::MAX` are exact only in an array of integers,
-    /// which `is_among_integers` tests. Elsewhere, such a result is a float if an operand is that large, and otherwise an overflow.
+    /// Applies the operation. The result is an integer if both operands are integers.
+    ///
+    /// As in Redis, an integer result above `i64::MAX` is exact only in an array of integers, which
+    /// `is_among_integers` tests. Elsewhere, such a result becomes a float if one of the operands is also above
+    /// `i64::MAX`. If neither is, the operation fails with an overflow.
     fn apply(
         self,
         left: Number,
