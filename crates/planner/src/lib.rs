@@ -14,7 +14,6 @@
 //! `migration` replaces volumes that no longer match the spec, or whose nodes are `displaced`. `spread` decides
 //! where the new volumes may be. `hand_off` decides whether a node's data moves to other nodes before its volume
 //! is replaced. `volume_check` decides when the check of a new volume is repeated.
-//! `volume_check` decides when the check of a new volume is repeated.
 #![forbid(unsafe_code)]
 
 mod action;

@@ -4,8 +4,8 @@
 //! class may retain. A check is therefore not repeated while its last volume is
 //! [retained](Migration::retained_check_volume), so each replacement leaves at most one volume behind.
 //!
-//! The exception is a node that must leave its host. No administrator may be present to free a retained volume, so
-//! each attempt to move the node gets a check.
+//! The exception is a node that must leave its host. There may be no administrator present to free a retained
+//! volume, so each attempt to move the node gets a check.
 
 use super::{Migration, Observed, VolumeCheck};
 
