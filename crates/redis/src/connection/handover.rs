@@ -19,9 +19,10 @@ use std::sync::atomic::Ordering::SeqCst;
 const RESUME: &[u8] = b"annulus-resume";
 /// The first version of the sidecar that understands a handover.
 const SIDECAR_VERSION_MIN: u8 = 2;
-/// The first version that reads the outcomes of settings, and handovers of up to [`HANDOVER_BYTES_MAX`].
+/// The first version of the sidecar that reads the outcomes of requests that change a setting. It also accepts
+/// handovers of up to [`HANDOVER_BYTES_MAX`].
 const FULL_HANDOVER_VERSION_MIN: u8 = 3;
-/// Maximum size of a handover for earlier versions.
+/// Maximum size of a handover for sidecars older than `FULL_HANDOVER_VERSION_MIN`.
 const SMALL_HANDOVER_BYTES_MAX: usize = 256 << 10;
 /// Maximum number of outcomes in a handover. A sidecar closes the connection if one is missing.
 const SETTING_OUTCOMES_MAX: usize = 1024;
@@ -51,9 +52,9 @@ pub(super) enum RequestStatus {
     Failed,
 }
 
-/// Whether a subscriber's request has changed its setting.
+/// The outcome of a subscriber's request to change a setting, such as `SELECT`.
 pub(super) struct SettingOutcome {
-    /// Counts from the first subscription command.
+    /// The index of the request, counted from the connection's first subscription command.
     index: u64,
     status: RequestStatus,
 }
@@ -65,7 +66,8 @@ impl Display for SettingOutcome {
 }
 
 impl<IO: ClientIo> Connection<'_, IO> {
-    /// Records that the next request is the first that a sidecar treats as a subscriber's.
+    /// Records that the connection becomes a subscriber with the next request. The sidecar treats that request and
+    /// all later ones as a subscriber's requests.
     pub(super) fn start_subscribing(&mut self) {
         self.session.subscriber_from.get_or_insert(self.replies.next_number());
         if self.io.sidecar_version() >= SIDECAR_VERSION_MIN {
@@ -73,8 +75,11 @@ impl<IO: ClientIo> Connection<'_, IO> {
         }
     }
 
-    /// Records the outcome of the next request, if it changes a setting of a subscriber. A sidecar cannot match a subscriber's
-    /// replies with its requests, but must repeat the successful ones on the next node.
+    /// Records the outcome of the next request, if the connection is a subscriber and the request changes a
+    /// setting.
+    ///
+    /// The sidecar must repeat the successful changes on the next node. It cannot determine by itself which ones
+    /// succeeded, because it cannot match a subscriber's replies with the requests.
     pub(super) fn record_setting(&mut self, spec: &Spec, arguments: &[Bytes], status: RequestStatus) {
         let Some(first) = self.session.subscriber_from else { return };
         let is_setting = changes_setting(spec.id, arguments.get(1).map_or(&[], |word| word));
@@ -98,7 +103,8 @@ impl<IO: ClientIo> Connection<'_, IO> {
         self.handover.take().map(|handover| self.replies.output.push(&handover)).is_some()
     }
 
-    /// Hands over a blocked `XREAD`, in which this node has resolved `$`. Otherwise the client would miss the entries of the meantime.
+    /// Hands over a blocked `XREAD`, with the entry ID to which this node has resolved `$`. If the next node
+    /// resolved `$` again, the client would miss the entries that were added in the meantime.
     pub(super) fn hand_over_blocked(&mut self, Command { spec, arguments, .. }: &Command) {
         // A connection has only one handover.
         self.session.is_pinned |= spec.id == Id::Xread && self.session.subscriber_from.is_some();
@@ -112,7 +118,8 @@ impl<IO: ClientIo> Connection<'_, IO> {
         let session = &mut self.session;
         let mailbox = &self.client.mailbox;
         let requests = self.replies.first_unanswered.checked_sub(session.subscriber_from.take()?)?;
-        // Keyspace events and invalidations have no place in the sequences.
+        // A handover is a position in the sequences of published messages. Keyspace events and invalidations are
+        // not part of these sequences, so their subscribers cannot move.
         let notifications = Gap::of_notifications();
         let is_movable = |kind| {
             let mut names = session.subscriptions.names(kind).iter();
@@ -144,7 +151,7 @@ impl<IO: ClientIo> Connection<'_, IO> {
         Some(handover)
     }
 
-    /// Whether a request is one that another node has given to a sidecar.
+    /// Whether a request is the `RESUME` request that a sidecar has received in another node's handover.
     pub(super) fn is_resumption(&self, arguments: &[Bytes]) -> bool {
         matches!(arguments, [name, subscriber] if name == RESUME && subscriber.len() <= HANDOVER_BYTES_MAX)
             && self.io.sidecar_version() >= SIDECAR_VERSION_MIN

@@ -31,8 +31,9 @@ const WINDOW_INITIAL: usize = 1;
 const UNAUTHENTICATED_REPLY_BYTES_MAX: usize = 4 << 10;
 /// Interval at which a waiting command checks for free memory.
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(5);
-/// A command normally waits for memory for at most the request timeout divided by this, and is then rejected. With a longer wait, more
-/// of the waiting commands would execute, which is wasted work while other nodes are down.
+/// A command normally waits for memory for at most `request_timeout / MEMORY_WAIT_DIVISOR`, and is then rejected.
+/// With a longer wait, more of the waiting commands would execute, which is wasted work while other nodes are
+/// down.
 ///
 /// If stalled clients pin the memory, the command waits for the full request timeout, because evicting them will release the memory.
 pub(super) const MEMORY_WAIT_DIVISOR: u32 = 5;
@@ -82,8 +83,11 @@ impl<IO: ClientIo> Connection<'_, IO> {
             Some(_) => limits.connection_reply_bytes_max,
             None => UNAUTHENTICATED_REPLY_BYTES_MAX,
         };
-        // A blocking command can wait for any time. Meanwhile the login must not change, or it could not be revoked, and no later
-        // command may be validated. The connection still reads while it has no input, in order to notice a disconnect.
+        // Parse nothing while a blocking command waits, which it may do indefinitely. No later command may be
+        // validated during the wait. The login must not change either, or the blocked command's login could not be
+        // revoked.
+        //
+        // As long as there is no unparsed input, the connection still reads, in order to notice a disconnect.
         let is_blocked = self.scheduler.is_blocking && !self.input.unparsed.is_empty();
         !self.scheduler.changes_session
             && !is_blocked

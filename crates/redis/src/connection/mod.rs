@@ -75,9 +75,11 @@ struct Connection<'a, IO> {
     client_timeout: ClientTimeout,
     /// Expires when the client has read no reply bytes for `READ_AHEAD_AFTER`.
     read_ahead_timeout: ClientTimeout,
-    /// What lets the client continue on another node. It follows the last message.
+    /// The encoded handover, with which a sidecar continues the connection on another node. It is sent after the
+    /// last push message.
     handover: Option<Vec<u8>>,
-    /// What the handover has to report about the requests since the first subscription.
+    /// The outcomes of the requests that have tried to change a setting since the first subscription command. The
+    /// handover reports them to the sidecar.
     setting_outcomes: Vec<SettingOutcome>,
 }
 
@@ -127,7 +129,8 @@ impl<IO> Drop for Connection<'_, IO> {
     fn drop(&mut self) {
         // Reduce this connection's usage to 0 in the server's total.
         self.server.memory.update_usage(self.budget.counted_bytes, 0);
-        // This node shuts down, and keeps counting a subscriber that it has handed over.
+        // Keep the subscriptions of a connection that was handed over. This node is shutting down, and must still
+        // count the subscriber while it moves to the next node.
         if !self.client.mailbox.is_detached() {
             self.session.subscriptions.clear(&self.server.broker, self.client);
         }
@@ -388,7 +391,8 @@ impl<IO: ClientIo> Connection<'_, IO> {
             && !self.input.has_partial_request()
     }
 
-    /// Whether the server is sick, and a sidecar could continue the connection elsewhere with the next request.
+    /// Whether the connection should close so that its sidecar moves it away from this sick node. The sidecar must
+    /// be able to continue on another node with the next request.
     fn is_ready_to_move(&self) -> bool {
         self.client.should_move.load(Relaxed)
             && self.session.is_movable()

@@ -250,8 +250,8 @@ impl KeyScheduler {
         }
     }
 
-    /// Extends a batch of one command with the commands that wait next for the same key, and for nothing else. They must have the same
-    /// scope (connection settings, such as the database).
+    /// Extends a batch of one command with the next commands in its key's queue. A command joins the batch only if
+    /// it waits for nothing but this key, and has the same scope (connection settings, such as the database).
     fn extend_batch(&mut self, commands: &mut Vec<Command>) {
         let Command { spec, scope, footprint: KeyFootprint::One(key), .. } = commands[0] else { return };
         if !spec.is_batchable() || scope.consistency != Consistency::default() {

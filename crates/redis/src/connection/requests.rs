@@ -166,7 +166,8 @@ impl<IO: ClientIo> Connection<'_, IO> {
             let user = user.ok_or(CommandError::Fixed("NOAUTH Authentication required."))?;
             user.permits(database, spec, arguments)?;
         }
-        // `WATCH` has to start, because only a failed read makes the next `EXEC` abort.
+        // Do not reject a `WATCH` for its keys here. It must start and then fail, because only a failed read makes
+        // the next `EXEC` abort.
         if spec.id != Id::Watch {
             check_keys(self.server.store.limits(), database, spec, arguments)?;
         }

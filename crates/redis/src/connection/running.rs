@@ -28,10 +28,13 @@ pub(super) struct RunningBatches<'a> {
     client: &'a Client,
     /// Batches that are about to start, GETs first.
     scheduled: VecDeque<Batch>,
-    /// Set while they wait for [permits](crate::clients::admission).
+    /// Set while the scheduled batches wait for [permits](crate::clients::admission).
     turn: Option<Turn>,
-    /// Whether the client has disconnected during such a wait, or the connection was stopped. No batch then waits for another turn.
-    /// Otherwise they could overwrite what the client writes much later on another connection, or miss the end of a shutdown.
+    /// Whether the client disconnected, or the connection was stopped, while batches were waiting for permits.
+    ///
+    /// Once the current wait ends, the remaining batches start without permits. If they waited again, they could
+    /// overwrite what the client writes much later on another connection. They could also fail to execute before a
+    /// shutdown ends.
     pub(super) is_abandoned: bool,
     /// A batch that started while no other was running. It is polled directly with the connection's waker. This is the common
     /// case, because most clients wait for each reply before sending the next request.

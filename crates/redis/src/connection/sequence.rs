@@ -1,8 +1,9 @@
 //! The order of a connection's writes to different keys.
 //!
-//! A write that publishes or deletes something is [*ordered*](is_ordered): it starts when all earlier commands of its connection have
-//! finished. A client that sees its effect therefore sees theirs too. Other writes wait only for commands on their own keys.
-//! That is the default: [`PipelineOrder`] can make all writes ordered, or none.
+//! A write that publishes or deletes something is [*ordered*](is_ordered): it starts when all earlier commands of
+//! its connection have finished. A client that sees the effect of an ordered write therefore also sees the effects
+//! of the earlier commands. Other writes wait only for commands on their own keys. That is the default:
+//! [`PipelineOrder`] can make all writes ordered, or none.
 //!
 //! Ordered writes that ran one at a time would each take a round trip. So the commands that are waiting advance in [`Step`]s.
 
@@ -26,7 +27,7 @@ const MERGED_STEPS_MIN: usize = 4;
 /// A run of this many `DEL`s is never merged, because plain writes cost a quarter as much.
 const LONG_DELETION_RUN: usize = 16;
 
-/// How the first of a connection's waiting commands start.
+/// How to start the commands at the front of a connection's queue of waiting commands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Step {
     /// This many commands start as soon as their keys are free.
@@ -41,7 +42,8 @@ pub(super) fn is_ordered(command: &Command, order: PipelineOrder) -> bool {
     match spec.id {
         _ if order == PipelineOrder::Key => false,
         Id::Exec => parts(command).iter().any(|queued| queued.spec.access == Access::Write),
-        // A message is admitted only after all earlier writes, and need not wait for messages on other channels.
+        // Publishing need not be ordered: it is admitted only after all earlier writes anyway. It need not wait
+        // for messages on other channels.
         Id::Publish | Id::Spublish | Id::Watch => false,
         _ if order == PipelineOrder::Full => spec.access == Access::Write,
         Id::Getdel | Id::Delex | Id::Delifeq | Id::Hdel | Id::Hgetdel => true,
@@ -56,12 +58,15 @@ pub(super) fn is_ordered(command: &Command, order: PipelineOrder) -> bool {
     }
 }
 
-/// Chooses the next step. `waiting` are consecutive commands in flight, of which the first is an ordered write whose earlier commands
-/// have all finished. `may_span_slots` is whether a program is atomic across hash slots.
+/// Chooses the next step.
+///
+/// `waiting` holds consecutive commands in flight. The first is an ordered write, and all commands before it have
+/// finished. `may_span_slots` is whether a program is atomic across hash slots.
 pub(super) fn next_step(waiting: &[&Command], order: PipelineOrder, may_span_slots: bool) -> Step {
     let is_deletion = |command: &Command| is_concurrent_deletion(command, order);
     let deletions = waiting.iter().take_while(|command| is_deletion(command)).count();
-    // Consecutive `DEL`s run concurrently. The last waits for the others, because it may release a lock.
+    // Consecutive `DEL`s run concurrently, except for the last one. It waits for the others, because the key that
+    // it deletes may be an application's lock.
     let separately = Step::Separately(deletions.saturating_sub(1).max(1));
     if waiting.len() == 1 || deletions == waiting.len() || deletions >= LONG_DELETION_RUN {
         return separately;
@@ -89,7 +94,7 @@ pub(super) fn next_step(waiting: &[&Command], order: PipelineOrder, may_span_slo
 /// A command, and its hash slot if it has only one.
 type Candidate<'a> = (&'a Command, Option<u16>);
 
-/// Returns the first commands, as far as they can be in one program.
+/// Returns the longest prefix of `waiting` that can be merged into one program.
 fn mergeable_prefix<'a>(waiting: &[&'a Command], order: PipelineOrder) -> Vec<Candidate<'a>> {
     let mut candidates = Vec::new();
     let mut all_slots = BTreeSet::new();

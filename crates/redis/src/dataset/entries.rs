@@ -46,7 +46,8 @@ pub fn group_entries(entries: Vec<Entry>) -> Vec<Vec<Entry>> {
     groups
 }
 
-/// Writes a [group](group_entries) of entries, or part of one. `may_replace_siblings` costs a read for each string or deletion.
+/// Writes a [group](group_entries) of entries, or part of one. If `may_replace_siblings` is set, each string or
+/// deletion costs an additional read, which finds the siblings to replace.
 ///
 /// # Errors
 /// Returns a [`PutError`]. After [`PutError::Request`], the write may still be applied until it times out.
@@ -79,14 +80,14 @@ async fn put_plain(
     let payload = visible.map_or(Payload::Tombstone, |visible| Payload::Bytes(pack_string(visible.string())));
     let expires_at_ms = visible.and_then(|visible| visible.expires_at_ms);
     if may_replace_siblings {
-        // An overwrite would leave the siblings that its coordinator has missed.
+        // Read the key first, because an overwrite would not replace the siblings that its coordinator has missed.
         let current = read_object(store, key).await?;
         if current.hidden_siblings(0).next().is_some() {
             let value = Value { timestamp: Hlc::default(), expires_at_ms, payload, is_overwrite: true };
             return Ok(put_siblings(store, key, &current, &[value]).await?);
         }
     }
-    // A transaction may write the key's next entry, and must see this one.
+    // Write to a majority. The next entry for this key may be written by a transaction, which must see this write.
     let write = Write { payload, expires_at_ms, causality: Causality::Overwrite };
     Ok(store.put(key.clone(), write, majority_write(store)?).await.map(drop)?)
 }
@@ -96,13 +97,15 @@ fn siblings_of((key, object): &Entry, now_ms: u64) -> Option<Vec<Value>> {
     object.siblings_to_copy(now_ms).filter(|_| Database::of_key(key).is_client_database())
 }
 
-/// Whether an entry has siblings to copy at any time. A collection may hide them until it expires.
+/// Whether an entry has siblings that may need to be copied, regardless of the current time. A collection may hide
+/// the siblings until it expires.
 #[must_use]
 pub fn may_have_siblings((key, object): &Entry) -> bool {
     Database::of_key(key).is_client_database() && object.hidden_siblings(0).next().is_some()
 }
 
-/// Whether a plain write can store the entry. Over a key that a transaction has written, it would turn a collection into a string.
+/// Whether a plain write can store the entry. A collection needs a transaction: if a transaction has written the
+/// key before, a plain write would turn the collection into a string.
 #[must_use]
 pub fn is_plain((key, object): &Entry) -> bool {
     // At data level 1, a set or hash may remain when a concurrent string expires.

@@ -38,10 +38,12 @@ use std::time::Duration;
 const TEMPORARY_KEY_PREFIX: &str = "annulus-restore:";
 /// The TTL of a temporary key in seconds, which each part renews.
 const TEMPORARY_KEY_TTL_SECONDS: &str = "600";
-/// Number of attempts to delete a temporary key after a failure. They outlast the failover of a slot's leader.
+/// Number of attempts to delete a temporary key after a failure. Together, the attempts take longer than the
+/// failover of a slot's leader.
 const DISCARD_ATTEMPTS: u32 = 5;
 const DISCARD_RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Number of attempts to write a hash between two of its sweeps, which take at most half of the time.
+/// Number of attempts to write a hash whose expired fields are being swept. An attempt succeeds only between two
+/// sweeps, and sweeps take at most half of the time.
 const SWEPT_ATTEMPTS: u32 = 30;
 
 /// The reason why a key was not restored.
@@ -66,7 +68,8 @@ impl From<RequestError> for PutError {
     }
 }
 
-/// Whether an object is a bitmap or Bloom filter of more than 1 MiB. Its item has that size, however few of its bits are stored.
+/// Whether an object is a bitmap or Bloom filter of more than 1 MiB. The item for such an object has the full
+/// size, even if only a few of its bits are stored.
 #[must_use]
 pub fn is_large_bit_array(object: &Object) -> bool {
     object.visible_ignoring_expiry().and_then(expanded_bytes).is_some_and(|bytes| bytes > 1 << 20)
@@ -214,7 +217,8 @@ pub async fn put_if_absent(store: &dyn KeyValue, item: &Item) -> Result<bool, Pu
     let key = &item.key;
     let scope = Scope { database, ..Scope::default() };
     let stored_key = database.stored_key(key);
-    // The conditions below ignore hidden siblings. This also avoids writing a large collection needlessly.
+    // Check first whether the key exists, because the conditional writes below ignore hidden siblings. The check
+    // also avoids writing a large collection needlessly.
     if store.get(stored_key.clone(), scope.consistency).await?.exists_at(store.now_ms()) {
         return Ok(false);
     }
@@ -421,7 +425,8 @@ async fn execute(
     Ok(execute_if(store, database, key, commands, None).await?.unwrap_or_default())
 }
 
-/// Like [`execute`], but returns `None` if the key does not have the given [`version_of`] an object.
+/// Like [`execute`], but returns `None` if `version` is given and differs from the [`version_of`] the key's
+/// object.
 async fn execute_if(
     store: &dyn KeyValue,
     database: Database,
@@ -448,7 +453,8 @@ async fn execute_if(
         if !result.watched_changed {
             return Ok(Some(result.replies));
         }
-        // A sweep of expired fields changes the state, but not the version.
+        // A sweep of expired fields changes the watched state, but not the version. If the version is unchanged,
+        // retry with the new state.
         let current = read_object(store, &key).await?;
         let now_ms = store.now_ms();
         if version_of(&current, now_ms) != version {

@@ -218,8 +218,11 @@ fn placeholder(id: EntryId) -> Entry {
     Entry { id, fields: vec![Bytes::new(), Bytes::new()] }
 }
 
-/// Splits a stream. XCLAIM cannot add a pending entry that was deleted from the stream. If the first part cannot hold all of these,
-/// the stream gets placeholders for them, which the last parts delete.
+/// Splits a stream.
+///
+/// A pending entry may refer to an entry that was deleted from the stream. XCLAIM cannot add such a pending entry,
+/// so it normally goes into the first part. If there are too many for the first part, the deleted entries are
+/// written as placeholders, which the last parts delete again.
 fn split_stream(stream: &Stream) -> Split {
     let pending = stream.groups.iter().flat_map(|group| &group.pending).map(|pending| pending.id);
     let deleted: Vec<_> = pending.filter(|&id| id <= stream.last && find_entry(stream, id).is_none()).collect();

@@ -1,7 +1,9 @@
-//! The hidden keys in which restores record their state. Through two of them, the restore of an archive suspends the nodes' sweeps.
+//! The hidden keys in which restores record their state. The restore of an archive uses two kinds of these keys,
+//! the marker and the flags, to suspend the nodes' sweeps.
 //!
-//! The *marker* says whether a restore is in progress. A restore also permanently *flags* each hash slot before it writes a collection
-//! there, so that all other slots can be swept while the marker's replicas are down.
+//! The *marker* says whether a restore is in progress. A restore also permanently *flags* each hash slot before it
+//! writes a collection there. While the marker's replicas are down, nodes can therefore still sweep the slots
+//! without a flag.
 
 use crate::collections::key_in_slot;
 use crate::scripting::scripts::scripts_database;

@@ -36,13 +36,17 @@ use xxhash_rust::xxh3::xxh3_64;
 
 /// How long a program may occupy a runtime thread.
 const SHORT_TIME_MAX: Duration = Duration::from_millis(50);
-/// A command with more arguments counts as long, because it cannot be interrupted while it processes them.
+/// A command with more arguments than this counts as long, because it cannot be interrupted while it processes
+/// them.
 const SHORT_ARGUMENTS_MAX: usize = 50_000;
-/// A command that reads more pages counts as long. Most of its work on their elements comes after the last read, too late to interrupt it.
+/// A command that reads more pages than this counts as long. It does most of its work on the elements after the
+/// last read, when it can no longer be interrupted.
 const SHORT_PAGES_MAX: usize = 256;
 /// Maximum number of scripts that are remembered as long.
 const LONG_SCRIPTS_MAX: usize = 256;
-/// Limits on a read for another node, which delays that node's other requests. Beyond them, that node executes the command itself.
+/// Limits on a read-only command that this node executes for another node. They are low, because the command
+/// delays the requesting node's other requests. If the command exceeds them, the requesting node executes it
+/// itself.
 const READ_REPLY_BYTES_MAX: usize = 128 << 10;
 const READ_STEPS_MAX: usize = 1 << 18;
 
@@ -65,7 +69,7 @@ impl Runner {
         Self { limits, read_limits, memory: None, long_scripts: Cache::new(LONG_SCRIPTS_MAX) }
     }
 
-    /// Counts the documents that programs parse towards a node's client memory.
+    /// Makes the documents that programs parse count towards the node's limit on client memory.
     #[must_use]
     pub fn with_memory(self, memory: Arc<Memory>) -> Self {
         Self { memory: Some(memory), ..self }
@@ -191,7 +195,8 @@ impl Runner {
         Some(finish(store.finish(), replies, snapshot))
     }
 
-    /// Calls `eval`, and remembers whether the script was long. Returns `None` if it must be short but is not.
+    /// Calls `eval`, and remembers whether the script was long. Returns `None` if the script was interrupted, or
+    /// if `must_be_short` is set and the script is remembered as long.
     fn run_script(
         &self,
         store: &SnapshotStore,

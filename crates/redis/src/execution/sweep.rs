@@ -125,8 +125,10 @@ pub fn expiry_events(reply: Bytes) -> Vec<KeyEvent> {
     ProgramResult::parse(reply).map(|result| result.events).unwrap_or_default()
 }
 
-/// Returns the `hexpired` event of a key that expired at `at_ms`, if it is a hash whose last fields expired then. No `expire_program`
-/// runs for those fields. The event names them only if they fit in one page.
+/// Returns the `hexpired` event for a hash that expired at `at_ms` because its last fields expired then. Returns
+/// `None` for any other key.
+///
+/// No `expire_program` runs for these last fields. The event names the fields only if they fit in one page.
 #[must_use]
 pub fn last_fields_event(key: &[u8], object: &Object, at_ms: u64) -> Option<KeyEvent> {
     let hash = object.visible_ignoring_expiry()?;

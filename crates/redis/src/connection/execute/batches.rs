@@ -1,5 +1,6 @@
-//! Executes commands on Bloom filters and HyperLogLogs as several transactions, because they can exceed the size limits of one. If a
-//! transaction fails, the earlier ones remain. Repeating these commands is harmless.
+//! Splits a command on a Bloom filter or a HyperLogLog into several transactions, because the command can exceed
+//! the size limits of one. If a transaction fails, the writes of the earlier transactions remain. The client can
+//! safely repeat such a command.
 
 use super::program::run_part;
 use crate::catalogue::table::Id;
@@ -39,7 +40,8 @@ pub(super) async fn run(server: &Server, command: &Command) -> Result<Reply, Com
     }
 }
 
-/// Returns the index of the first item, if the command takes any number of items of a Bloom filter.
+/// For a Bloom filter command that takes any number of items, returns the index of the argument with the first
+/// item. Returns `None` for other commands.
 pub(super) fn first_item(command: &Command) -> Option<usize> {
     match command.spec.id {
         Id::BfMadd | Id::BfMexists => Some(2),
@@ -48,7 +50,8 @@ pub(super) fn first_item(command: &Command) -> Option<usize> {
     }
 }
 
-/// Replaces an error whose code may imply that the command has had no effect.
+/// Converts the error of a later batch to `Uncertain`. The original error code could wrongly imply that the
+/// command had no effect.
 fn failed_midway(error: CommandError) -> CommandError {
     RequestError::Uncertain(error.into_partial().to_string()).into()
 }
@@ -57,7 +60,8 @@ async fn run_with(server: &Server, command: &Command, arguments: Vec<Bytes>) -> 
     run_part(server, command.part(command.spec, arguments)).await
 }
 
-/// Executes a command for each batch of its arguments from the index `first` on, and passes each encoded reply to `on_reply`.
+/// Splits the arguments from the index `first` on into batches, and executes the command once for each batch.
+/// Passes each encoded reply to `on_reply`.
 async fn run_batches(
     server: &Server,
     command: &Command,

@@ -20,7 +20,8 @@ use std::ops::Range;
 
 /// The size of a window. A string that is stored whole fits into one.
 const WINDOW_BYTES: usize = 8 << 20;
-/// The result, and four windows: two in the accumulator, and two copies of the next operand.
+/// The memory to reserve for the computation. It covers the result and four windows: two in the accumulator, and
+/// two copies of the next operand.
 const MEMORY_BYTES_MAX: usize = SLOT_WRITTEN_BYTES_MAX + 4 * WINDOW_BYTES;
 
 /// Executes a `BITOP` outside `MULTI`, as one transaction if its sources are small enough.
@@ -82,7 +83,8 @@ async fn compute(server: &Server, command: &Command) -> Result<Bitmap, CommandEr
             };
             *has_ended = operand.length < WINDOW_BYTES;
             accumulator.add(operand);
-            // Local reads never wait, and would keep other connections off this thread.
+            // Yield, because local reads never wait. Otherwise this loop would keep other connections from running
+            // on this thread.
             tokio::task::yield_now().await;
         }
         result.append(accumulator.finish()?)?;

@@ -306,9 +306,11 @@ impl<'a> PollSchedule<'a> {
         !self.has_waited() || !client.is_gone()
     }
 
-    /// Returns the result of a command that stops waiting without data: normally a null reply. At shutdown, two kinds of command
-    /// get no reply (`Unanswered`), so that they are retried on another node: a command without a timeout, and a command that
-    /// still has time left and came through a sidecar (`will_fail_over`).
+    /// Returns the result of a command that stops waiting without data, which is normally a null reply.
+    ///
+    /// At shutdown, some commands get no reply (`Unanswered`), so that they are retried on another node. This
+    /// applies to a command without a timeout. It also applies to a command that came through a sidecar
+    /// (`will_fail_over`) and still has time left.
     fn result_without_data(&self, client: &Client) -> Result<Reply, CommandError> {
         let has_time_left = self.started.elapsed() < self.timeout && client.will_fail_over();
         match has_time_left || (self.timeout.is_zero() && client.is_stopped()) {

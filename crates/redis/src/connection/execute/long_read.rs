@@ -1,7 +1,8 @@
 //! Keeps a read of many elements, such as a large `SUNION`, from blocking a runtime thread.
 //!
-//! Such a command yields between batches of pages, but then sorts or combines their elements in one step. So if reading them has used
-//! up its time slice, it starts again on another thread. So does a read that is about to parse a large JSON document.
+//! Such a command yields between batches of pages, but then sorts or combines all elements without yielding. If
+//! reading the pages has already used up the command's time slice, the command therefore restarts on another
+//! thread. A read that is about to parse a large JSON document also restarts on another thread.
 
 use crate::catalogue::table::{Access, Spec};
 use crate::commands::dispatch;
@@ -22,7 +23,7 @@ use tokio_util::sync::CancellationToken;
 
 /// How long a read may occupy runtime threads in total. It is on Tokio's clock, which stands still during a simulated run.
 const SHORT_TIME_MAX: Duration = Duration::from_millis(50);
-/// The [steps](crate::store::CommandStore::spend_steps) that take about as long.
+/// The number of [steps](crate::store::CommandStore::spend_steps) that take about as long as `SHORT_TIME_MAX`.
 const SHORT_STEPS_MAX: isize = 1 << 19;
 
 /// Executes a command. Returns `None` if it is a long read, which should [run on a thread](run) instead.

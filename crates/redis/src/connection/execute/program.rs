@@ -34,7 +34,7 @@ const UNCOUNTED_BYTES_MAX: usize = 16 << 10;
 const TOO_FEW_REPLIES: CommandError =
     CommandError::Fixed("ERR the transaction was committed, but returned too few replies");
 
-/// Which commands of the client a program consists of.
+/// The kind of client request from which a program was built.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Origin {
     /// One command, or an `EXEC` that must be atomic.
@@ -166,8 +166,11 @@ pub(super) async fn run_commands(
     Ok(true)
 }
 
-/// Disconnects the subscribers of keyspace events if a failed program may have committed, because its events were in its reply. A
-/// script may access keys that it has not declared, also in other databases.
+/// Disconnects the subscribers of keyspace events if a program has failed but may have committed. The program's
+/// events were in its reply, so they are lost.
+///
+/// A script may access keys that it has not declared, even in other databases, so its declared keys do not show
+/// which events are lost.
 fn report_lost_events(server: &Server, error: &CommandError, commands: &[&mut Command], is_read_only: bool) {
     let is_uncertain =
         matches!(error, CommandError::Request(RequestError::Uncertain(_) | RequestError::Storage(_)));
@@ -236,7 +239,7 @@ async fn reserve_program_memory(server: &Server, bytes: usize) -> Result<MemoryR
             return Ok(reservation);
         }
         if Instant::now() >= deadline {
-            // The connection holds the requests that the program is a copy of.
+            // The program is a copy of requests that the connection still holds, so there must be memory for both.
             server.memory.check_request_fits(bytes, bytes)?;
             return Err(RequestError::Overloaded("not enough memory to run the transaction or script").into());
         }
@@ -295,7 +298,8 @@ async fn run_program(
         }
         keys.extend(result.other_slot_keys);
         if origin == Origin::Pipeline && !result.missing_listings.is_empty() {
-            // A listing would lack the keys that the earlier commands of the program create.
+            // A listing is read outside the transaction, so it would lack the keys that earlier commands of this
+            // program create.
             return Err(CommandError::Aborted(
                 AbortCause::Other,
                 String::from("ERR a script that lists keys must execute alone"),

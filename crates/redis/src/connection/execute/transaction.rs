@@ -65,8 +65,10 @@ pub(super) async fn watch_key(store: &dyn KeyValue, key: Bytes) -> Result<Watch,
     Ok(Watch { state: read_watched(store, key).await?, _watcher })
 }
 
-/// Reads the state of a key from a majority, as a transaction does. Claims the key if its plain writes could bypass the slot's leader,
-/// and so overtake an `EXEC` that has already checked it.
+/// Reads the state of a key from a majority, as a transaction does.
+///
+/// Also claims the key if plain writes to it could bypass the slot's leader. Without the claim, such a write could
+/// overtake an `EXEC` that has already checked the key.
 async fn read_watched(store: &dyn KeyValue, key: Bytes) -> Result<WatchedKey, CommandError> {
     let object = read_majority(store, &key).await?;
     let now_ms = store.now_ms();
@@ -75,7 +77,8 @@ async fn read_watched(store: &dyn KeyValue, key: Bytes) -> Result<WatchedKey, Co
     if level < DATA_LEVEL_CLAIMS || !object.needs_claim(now_ms) || store.policy().read_only {
         return Ok(unclaimed);
     }
-    // Replicas remove a tombstone at different times. One that still has it would copy it back into the claimed object.
+    // Replicas remove a tombstone at different times. A replica that still has the tombstone would copy it back
+    // into the claimed object. Read all replicas, so that such a leftover does not count as a change.
     let read_leftover = async {
         let all = Consistency::all_replicas();
         if object.sibling_count() > 0 || store.has_sick_replica(&key) {
@@ -90,7 +93,8 @@ async fn read_watched(store: &dyn KeyValue, key: Bytes) -> Result<WatchedKey, Co
     Ok(watched)
 }
 
-/// Claims a key, and returns its state. Returns `None` if disks are full, because they still allow an `EXEC` that only reads or deletes.
+/// Claims a key, and returns its state. If disks are full, returns `None` instead of an error, because an `EXEC`
+/// that only reads or deletes is still allowed.
 async fn claim(store: &dyn KeyValue, key: &Bytes) -> Result<Option<WatchedKey>, CommandError> {
     let program = Program::Claim(key.clone()).encode();
     let reply = match store.transact(vec![key.clone()], program, Consistency::default()).await {
@@ -193,8 +197,12 @@ async fn try_atomically(
     })
 }
 
-/// Executes commands on one slot as a transaction. Many commands on bitmaps and Bloom filters execute in parts if they exceed its limits,
-/// because each rewrites a whole page, and repeating them after a partial failure is harmless. Returns whether they were divided.
+/// Executes commands on one slot, normally as one transaction. Returns whether they were divided into parts
+/// instead.
+///
+/// Commands are divided only if they exceed the limits of a transaction, and are a large number of `SETBIT` or
+/// Bloom filter operations. Each of these operations rewrites a whole page, and repeating them after a partial
+/// failure is harmless.
 async fn run_or_divide(server: &Server, commands: &mut [Command]) -> Result<bool, CommandError> {
     let is_filter_command = |command: &Command| command.spec.group == "bloom";
     let is_divisible = count_operations(&*commands) > BULK_COUNT
@@ -227,8 +235,8 @@ fn has_written(command: &Command) -> bool {
     writes && matches!(&command.outcome, Some(Ok(reply)) if !reply.is_error())
 }
 
-/// If some parts of an `EXEC` have written and others have failed, makes the errors say so. Errors that Redis would also return stay
-/// unchanged.
+/// If some parts of an `EXEC` have written and others have failed, adds to the errors that the `EXEC` took partial
+/// effect. Errors that Redis would also return stay unchanged.
 fn report_partial_effect(commands: &mut [Command]) {
     if !commands.iter().any(has_written) {
         return;
@@ -249,7 +257,8 @@ fn report_partial_effect(commands: &mut [Command]) {
     }
 }
 
-/// Counts commands, and for those that take any number of items of a Bloom filter, their items.
+/// Counts the operations in these commands. A Bloom filter command that takes any number of items counts once for
+/// each item. Any other command counts once.
 fn count_operations<'a>(commands: impl IntoIterator<Item = &'a Command>) -> usize {
     commands
         .into_iter()
@@ -257,8 +266,9 @@ fn count_operations<'a>(commands: impl IntoIterator<Item = &'a Command>) -> usiz
         .sum()
 }
 
-/// Executes commands as a sequence of transactions, whose size adapts to the limits. If a transaction fails for another reason, so do
-/// all later commands.
+/// Executes commands as a sequence of transactions. A transaction that exceeds a limit is retried with fewer
+/// commands. If a transaction fails for any other reason, its commands and all later commands fail with that
+/// error.
 async fn run_in_parts(server: &Server, mut commands: &mut [Command]) {
     let bytes_max = server.store.limits().connection_reply_bytes_max;
     let mut part_size = commands.len().div_ceil(2);
