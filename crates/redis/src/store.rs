@@ -50,8 +50,10 @@ pub trait CommandStore: Send + Sync + 'static {
     /// With [`Outcome::Refused`], nothing was written.
     async fn change(&self, key: Bytes, change: Change, options: Consistency) -> Result<Outcome, RequestError>;
 
-    /// Sends a message to its subscribers on all reachable nodes. Returns the number of deliveries. Fails if no other node can be
-    /// reached, and writes therefore fail too. The message may then still be delivered.
+    /// Sends a message to its subscribers on all reachable nodes. Returns the number of deliveries.
+    ///
+    /// Fails if this node is cut off from all other nodes, so that its writes fail too. The message may still be
+    /// delivered after such a failure.
     async fn publish(&self, message: Message) -> Result<u64, RequestError>;
 
     /// Publishes keyspace events to the [subscribed](crate::broker::events::EventRegistry) clients of all nodes, at most once. It
@@ -116,8 +118,8 @@ pub trait KeyValue: CommandStore {
     /// Like [`get`](CommandStore::get), and also reports whether fallbacks have responded.
     async fn find(&self, key: Bytes, options: Consistency) -> Result<Found, RequestError>;
 
-    /// If only other nodes store a key, returns a future that reads it, and offers one of them to execute `command`. That is a program
-    /// which only reads the key.
+    /// If only other nodes store a key, returns a future that reads the key from them. The read also offers
+    /// `command`, a program that only reads this key, to one of these replicas for execution.
     fn read_remotely(
         &self,
         key: Bytes,
@@ -207,8 +209,8 @@ pub trait KeyValue: CommandStore {
     /// changed them.
     fn tracks_all_changes(&self) -> bool;
 
-    /// Replaces the values of `replaced`, the result of a quorum read, with siblings in the order of `values`. Only their payloads and
-    /// expiries are used.
+    /// Replaces the values of `replaced`, which is the result of a quorum read, with new siblings. The siblings
+    /// are written in the order of `values`. Only the payloads and expiry times of `values` are used.
     async fn put_siblings(
         &self,
         key: &Bytes,
@@ -357,6 +359,6 @@ pub(crate) async fn publish_paced(store: &dyn CommandStore, events: &[KeyEvent])
 pub trait Viewer: Sync {
     /// Whether the report may name a stored key.
     fn may_see_key(&self, stored_key: &Bytes) -> bool;
-    /// Whether it may have the names and addresses of the clients of a user.
+    /// Whether the report may show the names and addresses of the clients that are logged in as `user`.
     fn may_see_clients_of(&self, user: &str) -> bool;
 }

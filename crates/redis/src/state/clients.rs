@@ -64,7 +64,7 @@ pub(crate) struct Client {
     closes_after_reply: AtomicBool,
     /// Whether the connection closes as soon as its sidecar can continue it on another node.
     pub(crate) should_move: AtomicBool,
-    /// Whether its user has other databases or channels than at the login.
+    /// Whether the databases or channels that the connection's user may access have changed since the login.
     is_reassigned: AtomicBool,
     /// Whether the client has closed its sending side.
     read_closed: AtomicBool,
@@ -212,7 +212,8 @@ impl Clients {
         self.all().iter().for_each(|client| client.closes_after_reply.store(true, SeqCst));
     }
 
-    /// Makes the sidecars move their connections to other nodes, between two requests, or cancels that.
+    /// Asks the connections from sidecars to move to other nodes, which each does between two requests. `false`
+    /// cancels the move.
     pub(crate) fn move_sidecars(&self, should_move: bool) {
         for client in self.all().iter().filter(|client| client.sidecar.load(Relaxed)) {
             client.should_move.store(should_move, Relaxed);
@@ -282,7 +283,8 @@ impl Client {
         *self.login.lock() = login;
     }
 
-    /// Tells the connection's task that its user has other databases or channels than at the login.
+    /// Notifies the connection's task that the databases or channels that its user may access have changed since
+    /// the login.
     pub(crate) fn mark_reassigned(&self) {
         self.is_reassigned.store(true, SeqCst);
         self.mailbox.wake();

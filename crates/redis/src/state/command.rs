@@ -156,7 +156,8 @@ impl Command {
         let queued = self.transaction.iter().flat_map(|transaction| &transaction.commands);
         for Self { spec, arguments, scope, plan, .. } in std::iter::once(self).chain(queued) {
             observation.bytes += arguments.iter().map(Bytes::len).sum::<usize>();
-            // `OBJECT FREQ` must not change what it reports.
+            // Do not count `OBJECT` as an access, because `OBJECT FREQ` must not change the frequency that it
+            // reports.
             if *plan != Plan::Local && spec.id != Id::Object {
                 let is_write = may_write(spec, arguments);
                 observation

@@ -38,7 +38,8 @@ pub(crate) struct Session {
     pub(crate) transaction: MultiState,
     /// Whether a command has [pinned](pins_to_node) the connection.
     pub(crate) is_pinned: bool,
-    /// The number of the first command that has changed the subscriptions, or that has followed their move to this node.
+    /// The number of the command at which the connection became a subscriber. That is the first command that
+    /// changed the subscriptions or, after a handover to this node, the first command that followed the handover.
     pub(crate) subscriber_from: Option<u64>,
     /// The IP address by which a cluster client is recognized: see [`Self::update_address`].
     address: Option<IpAddr>,
@@ -137,7 +138,8 @@ impl Session {
         self.ever_selected |= 1 << database.number();
     }
 
-    /// Whether the session uses a database or a channel that its user would lose by becoming `next`.
+    /// Whether the session uses a database or a channel that would become inaccessible if its user were replaced
+    /// by `next`.
     pub(crate) fn loses_access_as(&self, next: &User) -> bool {
         let is_used =
             |database: &Database| database.number() == 0 || self.ever_selected >> database.number() & 1 == 1;

@@ -119,7 +119,8 @@ impl Tracking {
     ) -> Option<Invalidation> {
         let is_broadcast = self.options.mode == Some(TrackingMode::Broadcast);
         if !is_broadcast && self.cached_count() == 0 {
-            // Writes may have invalidated all keys. Their timer would invalidate the next key too early.
+            // Writes may have invalidated all cached keys. Drop the timer that was set for these keys, or it would
+            // invalidate the next cached key too early.
             self.timer = None;
         }
         let mut answered = self.in_flight.iter().take_while(|(number, ..)| *number < first_unanswered);

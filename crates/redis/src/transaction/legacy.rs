@@ -1,5 +1,6 @@
-//! Classifies the errors of programs that nodes of version 0.10.0 and earlier have aborted. Those nodes send only a text. They also
-//! classify the errors of later versions in this way, so the texts must not change.
+//! Classifies the errors of programs that nodes of version 0.10.0 and earlier have aborted. Those nodes send only
+//! the error's text, without a cause. They also classify the errors of later versions by their text, so the texts
+//! must not change.
 
 use crate::protocol::error::AbortCause;
 

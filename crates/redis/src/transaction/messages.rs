@@ -49,8 +49,9 @@ pub(crate) struct Transfer {
     /// The timestamp of the destination key at the start, or zero if it had none.
     #[prost(fixed64, tag = "7")]
     pub(crate) target_timestamp: u64,
-    /// Whether the destination had a live value at the start. If so, a destination that has no object at `Put` has been deleted since
-    /// the start. If not, the missing object proves nothing, because an old tombstone may have been garbage-collected.
+    /// Whether the destination had a live value when the transfer started. `Put` needs this if it finds no object
+    /// at the destination. If the field is `true`, the destination has been deleted since the start. If it is
+    /// `false`, the missing object proves nothing, because an old tombstone may have been garbage-collected.
     #[prost(bool, tag = "8")]
     pub(crate) target_existed: bool,
 }
@@ -111,8 +112,9 @@ pub(crate) struct WatchedKey {
     /// 4 do not support this.
     #[prost(bool, tag = "3")]
     pub(crate) is_content_hash: bool,
-    /// Set if the key is missing: no write so far has a later timestamp. `state` is then a hash of the key's version vector. Nodes
-    /// below data level 6 do not support this.
+    /// Set if the key was missing when it was read. No write of the key up to that read has a later timestamp than
+    /// this. `state` is then a hash of the key's version vector. Nodes below data level 6 do not support this
+    /// field.
     #[prost(uint64, optional, tag = "4")]
     pub(crate) missing_since: Option<u64>,
 }

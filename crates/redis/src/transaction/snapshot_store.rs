@@ -34,7 +34,8 @@ use std::mem::take;
 use std::sync::Arc;
 use xxhash_rust::xxh3::xxh3_64;
 
-/// Maximum number of [steps](crate::json::Budget) in a transaction, which occupies a runtime thread. It allows parsing 128 MiB.
+/// Maximum number of [steps](crate::json::Budget) in a transaction. The number is limited because a transaction
+/// occupies a runtime thread. The limit is high enough to parse 128 MiB.
 const STEPS_MAX: usize = 1 << 25;
 /// This many steps take about as long as the work on one page of a collection.
 const STEPS_PER_PAGE: usize = 2048;

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use dynamo::object::Kind;
 use std::ops::Range;
 
-/// The seed of an item's first hash, which is the seed of its second.
+/// The seed of an item's first hash. The first hash is in turn the seed of the second hash.
 const SEED: u64 = 0xc6a4_a793_5bd1_e995;
 /// A lookup first tests this many bits in each sub-filter. That rules out most sub-filters without reading their other pages.
 const FIRST_PROBES: usize = 2;
@@ -120,7 +120,7 @@ impl<'a> Filter<'a> {
         BATCH_PROBES.div_ceil(self.header.sub_filters.iter().map(|sub_filter| sub_filter.hashes as usize).sum())
     }
 
-    /// Returns whether each item is in a sub-filter, from the one with the index `first` on.
+    /// Returns for each item whether any sub-filter with an index of at least `first` contains it.
     async fn look_up(&mut self, items: &[[u64; 2]], first: usize) -> Result<Vec<bool>, CommandError> {
         let mut candidates = Vec::new();
         for sub_filter in first..self.header.sub_filters.len() {
@@ -140,7 +140,8 @@ impl<'a> Filter<'a> {
         Ok(items.iter().map(|item| candidates.iter().any(|(_, hashes)| hashes == item)).collect())
     }
 
-    /// Fetches the pages for some probes of items, each in one sub-filter. Fails if the command has too many probes.
+    /// Fetches the pages that hold the bits to test or set. `items` pairs the index of a sub-filter with an item's
+    /// hashes, and `probes` selects a range of each item's bits. Fails if the command exceeds `PROBES_MAX`.
     async fn prefetch(&mut self, items: &[(usize, [u64; 2])], probes: &Range<usize>) -> Result<(), CommandError> {
         let mut offsets = Vec::new();
         for &(sub_filter, hashes) in items {

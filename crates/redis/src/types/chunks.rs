@@ -99,7 +99,8 @@ impl Chunks<'_> {
         if range.len() > bytes_max {
             return Err(CommandError::ReplyTooLarge { bytes_max });
         }
-        // A connection runs many reads concurrently, whereas all replies of a program share one limit.
+        // Reserve memory outside a program, because a connection runs many reads concurrently. A program needs no
+        // reservation, because all its replies share one size limit.
         let reservation = if store.is_program() { None } else { store.reserve(range.len())? };
         let start = range.start;
         let mut bytes = vec![0; range.len()];

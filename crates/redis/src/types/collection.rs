@@ -49,7 +49,8 @@ pub(crate) async fn copy_to(
     let Some(visible) = found.visible() else { return Ok(to.delete(key.clone()).await.map(drop)?) };
     let mut collection = Collection::from_read(from, source, visible.kind, found)?;
     let reuses_pages = mode == CopyMode::Move && slot(&collection.stored_key()) == slot(&to.stored_key(key));
-    // `tree()` is `None` for the format of data level 1. `head.id` is 0 if the collection has only root pages.
+    // `encoded_head()` is `None` for the format of data level 1. `head.id` is 0 if the collection has only root
+    // pages.
     if visible.encoded_head().is_some() && (collection.head.id == 0 || reuses_pages) {
         collection.store = to;
         collection.key = key;
@@ -58,7 +59,8 @@ pub(crate) async fn copy_to(
         }
         return collection.save().await;
     }
-    // The copy of a sorted set with few members needs no index at first, which would double the size of the write.
+    // Do not copy the name index of a sorted set if it is unfinished, or if the set has few members. The copy does
+    // not need the index at first, and the index would double the size of the write.
     let skips_index = collection.has_unfinished_tree
         || (visible.kind == Kind::SortedSet && collection.len() <= UNINDEXED_MEMBERS_MAX);
     let mut trees = Vec::new();
@@ -115,7 +117,7 @@ pub(crate) struct Collection<'a> {
     pub(super) expires_at_ms: Option<u64>,
     /// The expiry times of fields, if this is a hash with expiring fields.
     pub(crate) field_expiry: Option<FieldExpiry>,
-    /// The [`Head::swept_from`] to save. The stored one is never kept.
+    /// The [`Head::swept_from`] that `save` writes. It is never initialized from the stored head.
     pub(super) swept_from: Option<u64>,
     /// Whether the key exists.
     pub(crate) exists: bool,

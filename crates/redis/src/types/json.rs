@@ -74,7 +74,7 @@ impl<'a> Document<'a> {
     }
 }
 
-/// Reserves the memory for parsed texts, which may be 16 times their length.
+/// Reserves the memory for parsing these texts. A parsed text may take 16 times as much memory as the text itself.
 pub(crate) fn reserve_for_parsing(
     store: &Store<'_>,
     texts: &[Bytes],

@@ -293,8 +293,9 @@ impl<'a> Stream<'a> {
         self.collection.search(tree, start..u64::MAX, Direction::Forward, visit).await
     }
 
-    /// Like [`visit_pending`](Self::visit_pending), for the entries of one consumer. They are not indexed, so the search passes over
-    /// those of the others, but it ends once it has found as many as the consumer has.
+    /// Like [`visit_pending`](Self::visit_pending), but visits only the entries of one consumer. Pending entries
+    /// are not indexed by consumer, so the search also reads the entries of other consumers. It ends as soon as it
+    /// has found as many entries as the consumer has pending.
     pub(crate) async fn visit_pending_of(
         &mut self,
         group: usize,
@@ -302,7 +303,8 @@ impl<'a> Stream<'a> {
         ids: RangeInclusive<EntryId>,
         mut visit: impl FnMut(EntryId, Pending) -> bool + Send,
     ) -> Result<(), CommandError> {
-        // Released entries have the empty name, and no consumer that counts them.
+        // Released entries have an empty consumer name. No consumer keeps a count of them, so a search for the
+        // empty name cannot end early.
         let uncounted = if consumer.is_empty() { u64::MAX } else { 0 };
         let mut left = self.consumer(group, consumer).await?.map_or(0, |found| found.pending).max(uncounted);
         if left == 0 {

@@ -1,6 +1,8 @@
-//! The storage of a string. It is normally stored *whole*, as one value. When a bit command or `SETRANGE` updates a long string, or
-//! `APPEND` exceeds the size of a value, it becomes a *chunked string*, which is stored in [`Chunks`] until it is overwritten.
-//! Redis commands cannot tell the two apart.
+//! The storage of a string. A string is normally stored *whole*, as one value.
+//!
+//! It becomes a *chunked string* when a bit command or `SETRANGE` updates a long string, or when `APPEND` makes it
+//! too large for one value. A chunked string is stored in [`Chunks`] until it is overwritten. Redis commands
+//! cannot tell the two forms apart.
 
 use super::chunks::{CHUNK_BYTES, Chunks, count_ones};
 use super::collection::{CORRUPT, Collection};
@@ -226,7 +228,8 @@ impl<'a> StoredString<'a> {
         match &self.content {
             Content::Whole(bytes) => bytes.len(),
             Content::Chunked(chunks, totals) => {
-                // A chunk ends at its last set bit. With n bits at random offsets, that is after n / (n + 1) of its size.
+                // A stored chunk ends at its last set bit. If a chunk has n set bits at random offsets, its
+                // expected length is n / (n + 1) of the full chunk size.
                 let count = chunks.0.len();
                 let ones = totals.ones.iter().sum::<u64>();
                 (count * CHUNK_BYTES as u64 * ones / (ones + count).max(1)) as usize
@@ -250,7 +253,8 @@ impl<'a> StoredString<'a> {
         let mut hasher = Box::new(Xxh3Default::new());
         let part_bytes = self.store.limits().connection_reply_bytes_max.min(REGION_BYTES);
         for start in (0..self.len()).step_by(part_bytes) {
-            // Reading zeros never waits, and would keep other connections off this thread.
+            // Yield, because reading zeros never waits. Otherwise this loop would keep other connections from
+            // running on this thread.
             if start > 0 && !self.store.is_program() {
                 tokio::task::yield_now().await;
             }
@@ -310,7 +314,8 @@ impl<'a> StoredString<'a> {
         let mut sum = 0;
         for part in split_by_region(range) {
             sum += match self.region_at(part.start) {
-                // The rest of the region is less to read than the part.
+                // The part covers most of the region. Read only the rest of the region, and subtract its set bits
+                // from the region's total.
                 Some((region, ones)) if part.len() > region.len() / 2 => {
                     ones - self.read_and_count_ones(region.start..part.start).await?
                         - self.read_and_count_ones(part.end..region.end).await?
@@ -368,7 +373,7 @@ impl<'a> StoredString<'a> {
             Content::Whole(bytes) => modify(bytes, |bytes| bytes[range].copy_from_slice(new)),
             Content::Chunked(chunks, totals) => {
                 for part in split_by_region(range) {
-                    // `old` ends where the string ended.
+                    // `old` is shorter than `new` if the write extends the string, so clamp the range.
                     let count = |bytes: &[u8]| {
                         count_ones(
                             &bytes[bytes.len().min(part.start - offset)..bytes.len().min(part.end - offset)],

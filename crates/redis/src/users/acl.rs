@@ -73,7 +73,7 @@ pub struct Acl {
     /// The public keys that verify `ServiceAccount` tokens.
     token_keys: Option<TokenKeys>,
     login_limiter: LoginLimiter,
-    /// The counter in the logins of each user, by name.
+    /// The command counter of each user, by user name. All logins of a user share the counter.
     commands: Mutex<BTreeMap<String, Arc<AtomicU64>>>,
 }
 

@@ -4,8 +4,9 @@
 //! These users belong to different teams, which must not disturb each other. A bad line therefore affects only its own user, and a
 //! changed file is loaded on a separate thread, while logins continue with the previous users.
 //!
-//! A line `namespace NAME TENANT [PREFIX]` assigns the users `NAME.*` to a [`Tenant`], and reserves the channels with that prefix.
-//! Version 0.6.0 and earlier skip these lines, whereas they would reject a user with an unknown rule.
+//! A line `namespace NAME TENANT [PREFIX]` assigns the users `NAME.*` to a [`Tenant`], and reserves the channels
+//! with that prefix. The tenant has its own line instead of an ACL rule because of version 0.6.0 and earlier.
+//! Those versions skip such a line, but would reject a user with an unknown rule.
 
 use super::acl_file::{Users, redact_rule};
 use super::user::{User, hash, to_hex};
@@ -154,7 +155,8 @@ fn parse_tenants(text: &str) -> BTreeMap<&str, Arc<Tenant>> {
     });
     let namespaces: Vec<(&str, &str, Option<Bytes>)> = lines.collect();
     let tenants = namespaces.iter().map(|(namespace, tenant, own_prefix)| {
-        // The rules of a namespace with a prefix already limit its users to their own channels.
+        // A namespace with its own prefix needs no list of other tenants' prefixes. Its ACL rules already limit
+        // its users to their own channels.
         let others = namespaces.iter().filter(|(_, other, _)| own_prefix.is_none() && other != tenant);
         let foreign_prefixes = others.filter_map(|(.., prefix)| prefix.clone()).collect();
         (*namespace, Arc::new(Tenant { name: copy(tenant), foreign_prefixes }))

@@ -498,8 +498,11 @@ impl User {
         self.format_line(|_, _| true)
     }
 
-    /// Formats the user for another node at this data level. A node rejects the whole line if it names an unknown command.
-    /// Releases before 0.8.0 do not know `HOTKEYS`, and those before 0.10.0 `ANNULUS PUT` and `DEL`. No script can call these.
+    /// Formats the user as an ACL line for another node at this data level.
+    ///
+    /// Omits the commands that the other node may not know, because a node rejects the whole line if it names an
+    /// unknown command. Releases before 0.8.0 do not know `HOTKEYS`. Releases before 0.10.0 do not know
+    /// `ANNULUS PUT` and `ANNULUS DEL`. Omitting these commands is harmless, because no script can call them.
     pub(crate) fn to_acl_line_at(&self, level: u32) -> String {
         self.format_line(|spec, subcommand| {
             let spec = spec.with_subcommand(subcommand.as_bytes());

@@ -7,7 +7,8 @@ use prost::Message as _;
 use std::collections::HashSet;
 use std::mem::take;
 
-/// Maximum size of the keyspace events of a transaction. Further events disconnect their subscribers.
+/// Maximum size of the keyspace events of a transaction. Further events are dropped, and the clients that would
+/// have received them are disconnected.
 const EVENTS_BYTES_MAX: usize = 1 << 20;
 /// Number of initial events to which `PRIORITY_EVENTS_BYTES_MAX` applies instead of `EVENTS_BYTES_MAX`. The higher limit keeps an
 /// atomic `EXEC` on long keys from losing events.
@@ -51,7 +52,8 @@ impl SnapshotStore {
 }
 
 impl State {
-    /// Records that an event of this key is dropped. The markers are the last events, and there is one for each database.
+    /// Records that an event for this key was dropped, by appending a *marker* event. Markers are always at the
+    /// end of the list of events. A database gets at most one marker.
     fn lose_event(&mut self, key: Bytes) {
         let markers = self.effects.events.iter().rev().map(KeyEvent::lost_databases).take_while(|lost| *lost != 0);
         let known = markers.fold(0, |all, lost| all | lost);

@@ -8,12 +8,13 @@ use dynamo::object::Object;
 use dynamo::token::slot;
 use std::mem::take;
 
-/// One run can discover this many keys, or as many as it has read if that is more. The number of runs is then logarithmic.
+/// Maximum number of missing keys that one run can discover. A run that has read more keys than this can discover
+/// as many as it has read. The number of runs is therefore logarithmic in the number of keys.
 const MISSING_KEYS_MAX: usize = 1000;
 
 impl SnapshotStore {
-    /// Executes a command [atomically](Self::atomically). If it lacks keys and the snapshot can wait for them, rolls it back and
-    /// executes it again with those keys.
+    /// Executes a command [atomically](Self::atomically). The command may access keys that the snapshot lacks. If
+    /// the snapshot can wait for these keys to be read, the command is rolled back and executed again with them.
     pub(crate) fn execute<T>(
         &self,
         mut command: impl FnMut() -> Result<T, CommandError>,

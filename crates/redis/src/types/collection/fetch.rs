@@ -8,17 +8,18 @@ use bytes::Bytes;
 use dynamo::object::{Object, Payload};
 use std::collections::BTreeSet;
 
-/// How much data a command that works in steps reads in each.
+/// The number of bytes that a command reads in each step, if it processes a collection in steps.
 pub(crate) const STEP_BYTES: usize = 8 << 20;
 /// Maximum number of pages to read in one batch.
 const BATCH_PAGES_MAX: usize = 256;
 /// A command yields after a batch with this many pages.
 const YIELD_PAGES_MIN: usize = 16;
-/// It also yields after this many lookups.
+/// A command also yields after this many lookups.
 const YIELD_LOOKUPS: usize = 1024;
 /// This many lookups in a tree count as one page towards the time slice of a program.
 const LOOKUPS_PER_PAGE: usize = 16;
-/// Number of [possibly large](PageRef::may_be_large) pages in the first batch. It grows while the batches turn out to be small.
+/// Number of [possibly large](PageRef::may_be_large) pages in the first batch. Later batches get more such pages,
+/// as long as the batches turn out to be small.
 const LARGE_PAGES_INITIAL: usize = 4;
 
 impl Collection<'_> {
@@ -79,8 +80,9 @@ impl Collection<'_> {
         self.trees.iter_mut().for_each(Tree::evict_clean_pages);
     }
 
-    /// If much data has been read, evicts the clean pages, and lets a transaction read others instead. The command must not retain more
-    /// than a bounded number of bytes from them.
+    /// Evicts the clean pages if much data has been read. The evicted pages stop counting towards a transaction's
+    /// limit on reads, so that it can read other pages. The command must retain only a bounded number of bytes
+    /// from the evicted pages.
     pub(crate) fn release_pages(&mut self) {
         if self.read_bytes > STEP_BYTES / 2 {
             self.evict_clean_pages();
@@ -131,7 +133,8 @@ impl Collection<'_> {
                 if self.read_bytes > bytes_max {
                     return Ok(false);
                 }
-                // Local pages arrive without a wait, so the command would never let other tasks run.
+                // Yield, because local pages arrive without a wait. Otherwise the command would never let other
+                // tasks run.
                 if batch.len() >= YIELD_PAGES_MIN && !self.store.is_program() {
                     tokio::task::yield_now().await;
                 }

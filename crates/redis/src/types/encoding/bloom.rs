@@ -41,7 +41,8 @@ pub(crate) struct SubFilter {
     pub(crate) bits_per_item: f64,
     pub(crate) hashes: u32,
     pub(crate) capacity: u64,
-    /// The logarithm of `bits` if an old version of Redis has rounded them to a power of two, and otherwise 0.
+    /// The base-2 logarithm of `bits`, if an old version of Redis has rounded `bits` to a power of two. Otherwise
+    /// 0.
     pub(crate) bits_log2: u8,
 }
 

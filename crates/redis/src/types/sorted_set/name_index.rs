@@ -1,8 +1,10 @@
 //! Finds the members of a sorted set by name.
 //!
-//! A small set is searched. A larger one has an *index*: a tree whose keys are a hash of a name followed by that name, and whose values
-//! are the scores. A transaction may be too small for the whole index, so writes build it in steps. An *unfinished* index has
-//! exactly the members with the lowest ranks, and the others are searched.
+//! In a small set, a lookup searches through all members. A larger set has an *index*: a tree whose keys are a
+//! hash of a name followed by that name, and whose values are the scores.
+//!
+//! The whole index may be too large for one transaction, so successive writes build it in steps. An *unfinished*
+//! index contains exactly the members with the lowest ranks. A lookup searches through the remaining members.
 
 use super::{ALL_RANKS, BY_SCORE, SortedSet};
 use crate::collections::{Entry, MissingPages, Tree, cursor_of, hash_prefixed, name_of};
@@ -17,15 +19,17 @@ use std::collections::BTreeMap;
 
 /// The number of the tree that is the index.
 const BY_NAME: usize = 1;
-/// A set also gets an index once a search reads more than this, however few members it has.
+/// A set with few members also gets an index, once a search reads more than this many bytes.
 const UNINDEXED_BYTES_MAX: usize = 4 << 20;
-/// Maximum number of members that one command adds to an unfinished index, beyond the number that it has inserted itself.
+/// Limits how far one command extends an unfinished index. The command indexes at most this many members, plus as
+/// many as it has inserted into the set.
 const STEP_MEMBERS_MAX: u64 = 256;
 /// A command may extend an unfinished index until its transaction has written this much. The rest is left to later commands.
 const STEP_WRITTEN_BYTES: usize = 4 << 20;
 /// Maximum size of the pages that indexing a member modifies, without the member itself.
 const MEMBER_OVERHEAD_BYTES: usize = 16 << 10;
-/// A transaction that has written less than this is *small*. Larger ones may need all their room for their own members.
+/// A transaction that has written fewer bytes than this is *small*. A larger transaction may need the rest of its
+/// write limit for its own members.
 const SMALL_TRANSACTION_BYTES: usize = 1 << 20;
 
 /// The result of searching for members.
@@ -72,7 +76,8 @@ impl SortedSet<'_> {
         Ok(self.search.scores_of(members))
     }
 
-    /// Searches for members outside the index, and stores the result in `search`. `indexed` has their scores in the index.
+    /// Searches the part of the set that is not indexed for `members`, and stores the result in `search`.
+    /// `indexed` holds the result of looking up each member in the index.
     async fn search_unindexed(
         &mut self,
         members: &[Bytes],
@@ -169,8 +174,9 @@ impl SortedSet<'_> {
         if is_due && !self.has_full_index() { Box::pin(self.extend_index()).await } else { Ok(()) }
     }
 
-    /// Adds the next members to the index. A large command indexes a little more than it has added, so that a bulk load finishes the
-    /// index. A small transaction adds at least one member of any size.
+    /// Adds the next members to the index. A large command indexes a little more data than it has added to the
+    /// set, so that a bulk load eventually finishes the index. A small transaction indexes at least one member,
+    /// however large that member is.
     async fn extend_index(&mut self) -> Result<(), CommandError> {
         if !self.trees.has_unfinished_tree {
             self.trees.add_tree(Vec::new());
@@ -184,7 +190,8 @@ impl SortedSet<'_> {
             let Some((member, score)) = self.members_at(&[rank]).await?.pop() else { break };
             let is_guaranteed = rank == first && self.is_in_small_transaction();
             let bytes_max = if is_guaranteed { SLOT_WRITTEN_BYTES_MAX } else { step_bytes };
-            // `bytes` is an upper estimate, because the exact size is expensive.
+            // `bytes` is an upper estimate. Computing the exact size is expensive, so do that only if the estimate
+            // exceeds the limit.
             if bytes + member.len() > bytes_max {
                 bytes = self.trees.unsaved_bytes();
             }

@@ -1,7 +1,9 @@
 //! The recent messages of a stream's idempotent producers, by which `XADD … IDMP` detects duplicates.
 //!
-//! They are in the stream's last tree, which exists if the head has [`Producers`]. Each message has three keys there: to look it up,
-//! to find its producer's oldest message, and to find the oldest of all. The value of each key is the whole [`Record`].
+//! The messages are in the stream's last tree, which exists if the head has [`Producers`]. Each message has three
+//! keys in that tree. The first key is for looking up the message, the second for finding its producer's oldest
+//! message, and the third for finding the oldest message of any producer. The value of each key is the whole
+//! [`Record`].
 
 use super::{Stream, pending_tree};
 use crate::collections::Entry;
@@ -12,7 +14,8 @@ use bytes::Bytes;
 use std::ops::Range;
 use xxhash_rust::xxh3::xxh3_128;
 
-/// Maximum number of expired messages that each new one removes. More than one lets the tree shrink.
+/// Maximum number of expired messages that are removed when a new message is recorded. It is more than one, so
+/// that the tree can shrink.
 const EXPIRED_REMOVALS_MAX: u64 = 2;
 
 // The first byte of each kind of key.
@@ -58,7 +61,8 @@ impl Record {
         Ok(Self(MessageId { producer, message }, EntryId::from_bytes(id)))
     }
 
-    /// All keys contain the message, because `XSETID` can make a stream reuse an entry ID.
+    /// Returns the record's three keys. Each contains the hash of the message, because the entry ID alone is not
+    /// unique: `XSETID` can make a stream reuse an ID.
     fn keys(&self) -> [Bytes; 3] {
         let by_producer = [BY_PRODUCER, &self.0.producer, &self.1.to_bytes(), &self.0.message].concat();
         [self.0.key(), by_producer.into(), [BY_AGE, &self.encode()].concat().into()]
@@ -66,7 +70,8 @@ impl Record {
 }
 
 impl Stream<'_> {
-    /// Sets for how long and for how many messages of each producer duplicates are detected. A change forgets all messages.
+    /// Configures the detection of duplicates: how long a message is remembered, and how many messages are
+    /// remembered for each producer. Changing these settings forgets all messages.
     pub(crate) async fn configure_producers(
         &mut self,
         duration_seconds: Option<u64>,
