@@ -133,7 +133,8 @@ impl<'a> Store<'a> {
         MemoryReservation::try_new_transient(memory, bytes).map(Some).ok_or(CommandError::NeedsMemory { bytes })
     }
 
-    /// Returns `error`, unless it invites a retry that would fail because the command itself holds `own_bytes` of client memory.
+    /// Makes a `NeedsMemory` error permanent if a retry cannot succeed, because the command itself already holds
+    /// `own_bytes` of client memory. Returns any other error unchanged.
     pub(crate) fn unless_over_memory_limit(&self, error: CommandError, own_bytes: usize) -> CommandError {
         let (CommandError::NeedsMemory { bytes }, Some(memory)) = (&error, self.memory) else { return error };
         memory.check_request_fits(own_bytes, *bytes).err().unwrap_or(error)
@@ -210,7 +211,8 @@ impl<'a> Store<'a> {
         self.inner.put_all(writes, self.scope.consistency).await
     }
 
-    /// Returns the result of a command from those of its independent writes. An error says if other writes have taken effect.
+    /// Combines the results of a command's independent writes into the command's result. If some writes failed and
+    /// others took effect, the error reports the partial effect.
     pub(crate) fn combine_results<E: Into<CommandError>>(
         &self,
         results: impl IntoIterator<Item = Result<(), E>>,
@@ -220,7 +222,8 @@ impl<'a> Store<'a> {
         for result in results {
             match result.map_err(Into::into) {
                 Ok(()) => has_written = true,
-                // An error that promises that nothing was written must not hide one that does not.
+                // Prefer an error with an unknown outcome. It must not be hidden by an error that says that
+                // nothing was written.
                 Err(error) if failure.is_none() || error.is_outcome_unknown() => failure = Some(error),
                 Err(_) => {}
             }

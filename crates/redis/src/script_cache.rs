@@ -154,13 +154,14 @@ impl ScriptCache {
         self.state.lock().flushed_ms
     }
 
-    /// Returns a time for a flush that removes all scripts.
+    /// Returns a flush time that is late enough to remove all cached scripts.
     pub fn next_flush_ms(&self, now_ms: u64) -> u64 {
         let state = self.state.lock();
         state.entries.values().map(|entry| entry.script.loaded_ms).fold(now_ms.max(state.flushed_ms + 1), u64::max)
     }
 
-    /// Returns some of the scripts that are waiting to be copied to another node. Only the last exceeds `bytes_max` in total.
+    /// Returns some of the scripts that are waiting to be copied to another node. Scripts are added until their
+    /// total size reaches `bytes_max`, so the last script may exceed that limit.
     pub fn unsent(&self, bytes_max: usize) -> Vec<Script> {
         let state = self.state.lock();
         let mut bytes = 0;
@@ -178,7 +179,7 @@ impl ScriptCache {
         scripts.iter().for_each(|script| _ = state.unsent.remove(&script.key()));
     }
 
-    /// Makes all scripts that are not stored wait to be copied again.
+    /// Marks all scripts from `EVAL`, which are not in the store, as waiting to be copied to another node again.
     pub fn mark_all_unsent(&self) {
         let mut state = self.state.lock();
         let evaluated = state.entries.iter().filter(|(_, entry)| entry.validated_at.is_none());
@@ -294,7 +295,7 @@ mod tests {
     fn flush_rejects_late_copies_but_not_later_scripts() {
         let cache = ScriptCache::default();
         let digest = evaluate(&cache, SHOP, 200);
-        // The flush has a clock that is behind.
+        // The flush uses a clock that is behind the time at which the script was loaded.
         cache.flush(cache.next_flush_ms(100));
         cache.insert_copy(script(SHOP, 200));
         assert!(cache.peek(digest).is_none() && cache.unsent(1).is_empty());

@@ -40,7 +40,7 @@ impl Page {
     /// Creates a page that also fits into a reply of `reply_bytes_max`.
     #[must_use]
     pub fn new(after: Context, bytes_max: Option<usize>, reply_bytes_max: usize) -> Self {
-        // In base64, a context is a third longer.
+        // Leave space for the context, which is a third longer in base64.
         let room = reply_bytes_max.saturating_sub(2 * Context::BYTES_MAX);
         Self { after, bytes_max: bytes_max.map(|bytes_max| bytes_max.min(room)) }
     }
@@ -51,7 +51,9 @@ impl Page {
         let mut siblings =
             if object.is_plain() { self.select(object, now_ms) } else { legacy_siblings(object, now_ms) };
         if *is_from_fallbacks {
-            // Such a deletion hides values that only the replicas have. A write that replaced it without them would revive them.
+            // Remove blind deletions from the context. A blind deletion was written while no replica was
+            // reachable, and hides values that only the replicas have. A write that replaced the deletion but not
+            // these values would make them visible again.
             let is_blind_deletion = |actor: Actor| {
                 actor.is_blind() && object.siblings().any(|(dot, value)| dot.actor == actor && is_deletion(value))
             };
@@ -79,7 +81,8 @@ impl Page {
     }
 }
 
-/// Returns all siblings of an object with a counter, set or hash from an old data level, which are stored outside its values.
+/// Returns all siblings of an object that has a counter, set or hash from an old data level. The old format stores
+/// these types outside the object's values.
 fn legacy_siblings(object: &Object, now_ms: u64) -> Siblings {
     if object.is_collection(now_ms) {
         return Siblings::default();
@@ -93,7 +96,8 @@ fn legacy_siblings(object: &Object, now_ms: u64) -> Siblings {
     siblings
 }
 
-/// A tombstone with an expiry is an expired or evicted value.
+/// Whether a value records a deletion. A tombstone with an expiry time does not: it stands for an expired or
+/// evicted value.
 fn is_deletion(value: &Value) -> bool {
     value.payload == Payload::Tombstone && value.expires_at_ms.is_none()
 }
@@ -146,7 +150,7 @@ pub async fn write(
         && payload != Payload::Tombstone
         && let Ok(object) = store.get(key.clone(), Consistency::default()).await
     {
-        // Other clients may have written since.
+        // Select only the values with this write's payload, because other clients may have written the key since.
         let own = object.show(&Context::default(), store.now_ms(), |value| value.payload == payload);
         let timestamp = own.values.last().map(|value| value.timestamp).or(object.max_timestamp());
         written.timestamp = timestamp.unwrap_or_default();

@@ -1,4 +1,5 @@
-//! The large and the long requests of the last 30 to 60 seconds. A few of them can delay all others, so none is skipped by sampling.
+//! Records the large requests and the long requests of the last 30 to 60 seconds. They are recorded without
+//! sampling, because even a few of them can delay all other requests.
 
 use super::Observation;
 use super::messages::{ExpensiveRequests, Sender};
@@ -11,15 +12,16 @@ use tokio::time::Instant;
 
 /// A request is *large* if it has this many bytes, together with its reply.
 pub const LARGE_BYTES: usize = 256 << 10;
-/// A request is *long* if it takes this long, and its command can do much work. Any other request has only waited for something.
+/// A request is *long* if it takes at least this long, and its command can do much work. A slow request with any
+/// other command has only been waiting, and does not count.
 pub const LONG_TIME: Duration = Duration::from_millis(10);
 const GENERATION: Duration = Duration::from_secs(30);
-/// Maximum number of entries for large requests, and for the others.
+/// Maximum number of entries of each kind: for large requests, and for requests that are only long.
 const ENTRIES_MAX: usize = 16;
-/// The bytes that cost about as much as one microsecond in one hash slot.
+/// In the cost of a request, this many bytes count as much as one microsecond spent in one hash slot.
 const BYTES_PER_MICROSECOND: u64 = 100;
 
-/// A node's expensive requests, in two generations. Each has one entry for each command and sender.
+/// A node's expensive requests, in two generations. A generation has one entry for each command and sender.
 #[derive(Debug)]
 pub(super) struct Expensive {
     /// When the current generation started.
@@ -76,7 +78,9 @@ impl ExpensiveRequests {
         Self { slots: slots.len() as u64, ..Self::new(command, sender, observation) }
     }
 
-    /// A transaction delays the others in each of its hash slots. So it ranks before its victims, which take just as long.
+    /// Returns the cost by which entries are ranked. A transaction delays other transactions in each of its hash
+    /// slots, so its duration counts once for each slot. It then ranks above the requests that it has delayed,
+    /// although they take just as long.
     fn cost(&self) -> u64 {
         self.micros.saturating_mul(self.slots.max(1)).saturating_add(self.bytes / BYTES_PER_MICROSECOND)
     }
@@ -100,7 +104,8 @@ pub(super) fn ranked(entries: impl Iterator<Item = ExpensiveRequests>) -> Vec<Ex
     merged
 }
 
-/// Adds to an entry, or adds an entry. If there are then too many of its kind, removes the cheapest.
+/// Merges `more` into the matching entry, or adds it as a new entry. If there are then too many entries of its
+/// kind (large, or only long), removes the cheapest of that kind.
 fn merge_into(entries: &mut Vec<ExpensiveRequests>, more: ExpensiveRequests) {
     let is_large = more.is_large;
     let is_same = |entry: &&mut ExpensiveRequests| {

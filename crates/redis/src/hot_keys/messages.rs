@@ -70,25 +70,26 @@ pub struct ExpensiveRequests {
     /// The name of the command, in upper case.
     #[prost(string, tag = "1")]
     pub command: String,
-    /// Their client.
+    /// The client that sent the requests.
     #[prost(message, required, tag = "2")]
     pub sender: Sender,
-    /// The first stored key of one of the most expensive ones.
+    /// The first stored key of one of the most expensive of these requests.
     #[prost(bytes = "bytes", optional, tag = "3")]
     pub key: Option<Bytes>,
-    /// Their number.
+    /// The number of requests.
     #[prost(uint64, tag = "4")]
     pub count: u64,
-    /// Their total size, with their replies.
+    /// The total size of the requests and their replies.
     #[prost(uint64, tag = "5")]
     pub bytes: u64,
-    /// Their total duration.
+    /// The total duration of the requests.
     #[prost(uint64, tag = "6")]
     pub micros: u64,
-    /// The highest number of hash slots that one of them has locked for the keys that it named.
+    /// The highest number of hash slots that a single request has locked for the keys that it named.
     #[prost(uint64, tag = "7")]
     pub slots: u64,
-    /// Whether they are large. Requests that are only long have an entry of their own, because they may be the victims of the large ones.
+    /// Whether the requests are large. Requests that are only long have a separate entry, because they may merely
+    /// have been delayed by the large ones.
     #[prost(bool, tag = "8")]
     pub is_large: bool,
 }
@@ -122,7 +123,7 @@ pub(super) struct Request {
     pub(super) settings: Option<Settings>,
 }
 
-/// What a node is asked to do. Except for `Recent`, it then reports its session.
+/// The action that a node is asked to perform. After any action other than `Recent`, the node reports its session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
 pub(super) enum Action {
     /// Report the samples of the last seconds.
@@ -140,7 +141,8 @@ pub(crate) struct Report {
     pub(crate) period_ms: u64,
     #[prost(message, required, tag = "2")]
     pub(crate) total: Usage,
-    /// The recent keys by their number of requests, or the keys of a session by time.
+    /// The top keys. A report of recent samples ranks them by number of requests. A report of a session ranks them
+    /// by execution time.
     #[prost(message, repeated, tag = "3")]
     pub(crate) keys: Vec<KeyUsage>,
     #[prost(message, repeated, tag = "4")]
@@ -150,7 +152,7 @@ pub(crate) struct Report {
     pub(crate) settings: Option<Settings>,
     #[prost(bool, tag = "6")]
     pub(crate) is_active: bool,
-    /// For `Recent`. Version 0.10.0 and earlier report none.
+    /// The expensive requests, in a response to `Recent`. Nodes of version 0.10.0 and earlier report none.
     #[prost(message, repeated, tag = "7")]
     pub(crate) expensive: Vec<ExpensiveRequests>,
 }

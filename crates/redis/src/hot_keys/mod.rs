@@ -69,7 +69,7 @@ pub struct HotKeys {
     recent: Mutex<Recent>,
     expensive: Mutex<Expensive>,
     session: Mutex<Option<Session>>,
-    /// Set at least while the session is active.
+    /// Always `true` while a session is active. It may stay `true` for a while after the session has ended.
     may_have_session: AtomicBool,
     busiest: tokio::sync::Mutex<Option<(Instant, Arc<Busiest>)>>,
 }
@@ -186,7 +186,8 @@ impl HotKeys {
     }
 }
 
-/// Maps consecutive numbers to ones that look random, so that sampling does not resonate with a client's pattern of requests.
+/// Maps consecutive numbers to numbers that look random. Sampling every nth request instead would be biased if a
+/// client repeats a pattern of requests.
 fn scramble(number: u64) -> u64 {
     const ODD: u64 = 0x9e37_79b9_7f4a_7c15;
     let product = number.wrapping_mul(ODD);

@@ -31,7 +31,8 @@ pub(crate) async fn answer(
         }
         (b"get", []) => return Ok(hot_keys.session().await.map_or(Reply::Null, |report| describe(&report, user))),
         (b"stop", []) => {
-            // A node that has missed commands may still have an earlier session, so stop in any case.
+            // Stop even if no session appears to be active. A node that has missed commands may still have an
+            // earlier session.
             let was_active = is_active().await;
             hot_keys.stop_session().await;
             return Ok(if was_active { Reply::OK } else { Reply::Null });

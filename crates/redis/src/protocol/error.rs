@@ -166,7 +166,8 @@ impl CommandError {
         if matches!(self, Self::Partial(_)) { self } else { Self::Partial(Box::new(self)) }
     }
 
-    /// Returns the error for a script that has failed with this error, and keeps its earlier writes.
+    /// Returns the error to report for a script that failed with this error after it had written. The text adds
+    /// that the script's earlier writes took effect.
     pub(crate) fn after_writes_of_script(&self) -> Self {
         // `Other` has the text that the script has raised.
         let text =
@@ -174,7 +175,7 @@ impl CommandError {
         Self::Other(format!("{}. The script's earlier writes took effect", text.trim_end_matches('.')))
     }
 
-    /// Returns the error without its promise that nothing was written.
+    /// Returns the error with the statement "nothing was written" removed from its text.
     pub(crate) fn without_promise(&self) -> Self {
         Self::Other(self.to_string().replace("; nothing was written", "").replace(". Nothing was written", ""))
     }
@@ -223,9 +224,11 @@ impl CommandError {
         }
     }
 
-    /// Checks the size of the elements that a command has collected so far, and the memory that they take in addition.
+    /// Checks the elements that a command has collected so far against `bytes_max`. `bytes` is the size of their
+    /// contents, and `overhead_bytes` is the memory that they take in addition.
     pub(crate) fn check_elements(bytes: usize, overhead_bytes: usize, bytes_max: usize) -> Result<(), Self> {
-        // Up to a 32nd of the limit is free, so that a reply of large elements can reach it.
+        // Overhead of up to 1/32 of the limit is not counted, so that a reply of large elements can use the whole
+        // limit.
         match bytes.saturating_add(overhead_bytes.saturating_sub(bytes_max / 32)) {
             _ if bytes > bytes_max => Err(Self::ReplyTooLarge { bytes_max }),
             memory if memory > bytes_max => Err(Self::TooManyElements { bytes_max }),
@@ -233,7 +236,8 @@ impl CommandError {
         }
     }
 
-    /// Corrects an error about a reply, for elements that the command only reads.
+    /// Converts an error about the size of a reply to `ReadTooLarge`. Use it for elements that the command reads
+    /// but does not return.
     pub(crate) fn without_reply(self) -> Self {
         match self {
             Self::ReplyTooLarge { bytes_max } | Self::TooManyElements { bytes_max } => {
@@ -293,7 +297,8 @@ pub(crate) fn excerpt(argument: Option<&Bytes>) -> String {
     String::from_utf8_lossy(argument).into_owned()
 }
 
-/// Returns the text of an error without its promise that nothing was written, so that another sentence can follow.
+/// Returns the text of an error without the statement "nothing was written" and without a final period, so that
+/// the caller can append another sentence.
 fn before_sentence(error: &CommandError) -> String {
     error.without_promise().to_string().trim_end_matches('.').to_owned()
 }

@@ -14,14 +14,18 @@ pub use request::{encode_request, write_request};
 /// The reply tells the sidecar not to fail over to another node.
 pub const KILLED: &[u8] = b"-KILLED\r\n";
 
-/// A node that shuts down may end the replies to a sidecar's subscriber with a *handover*, which starts with this byte. A line follows
-/// with the number of requests that it has answered, from the first subscription command on. The rest is a request that continues the
-/// subscriptions on another node. That node replies `+OK`, and counts from the following request.
+/// The first byte of a *handover*. A node that shuts down may send a handover as its last output to a subscriber
+/// that is connected through a sidecar.
+///
+/// This byte is followed by a line with the number of requests that the node has answered, counted from the first
+/// subscription command. The rest of the handover is a request that continues the subscriptions on another node.
+/// The new node replies `+OK`, and starts its own count with the following request.
 ///
 /// For a sidecar of version 3, the line continues with the outcomes of those requests that change a setting, such as `SELECT`. In
 /// `@7 +2 -5`, the request at index 2 has succeeded, and that at index 5 has failed.
 ///
-/// If the line is empty, the rest replaces the first unanswered request of a connection that has not subscribed.
+/// For a connection that has not subscribed, the line is empty. The request in the handover then replaces the
+/// connection's first unanswered request.
 pub const HANDOVER: u8 = b'@';
 /// Maximum size of a [`HANDOVER`].
 pub const HANDOVER_BYTES_MAX: usize = 8 << 20;

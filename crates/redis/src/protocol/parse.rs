@@ -17,7 +17,8 @@ const LINE_BYTES_MAX: usize = 64 << 10;
 /// An oversized argument of up to this many bytes is skipped, and its request fails. A longer argument closes the connection, as
 /// in Redis.
 const SKIP_BYTES_MAX: i64 = 512 << 20;
-/// Maximum length of an argument of `BF.LOADCHUNK`. Redis's `BF.SCANDUMP` returns this much, which is not stored as one value.
+/// Maximum length of an argument of `BF.LOADCHUNK`. Redis's `BF.SCANDUMP` returns chunks of this size. They may
+/// exceed the limit for values, because a chunk is not stored as one value.
 const FILTER_DUMP_BYTES_MAX: usize = 16 << 20;
 
 /// Memory overhead of an argument, in bytes: the `Range` that locates it during parsing, plus its final `Bytes` handle.

@@ -10,7 +10,8 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 const OPCODE_EXPIRETIME_MS: u8 = 252;
 const OPCODE_SELECTDB: u8 = 254;
 const OPCODE_EOF: u8 = 255;
-/// A chunk of an encoded key ends with the element that brings it to this size.
+/// The target size of a chunk of an encoded key. A chunk ends after the first element with which it reaches this
+/// size.
 const CHUNK_BYTES: usize = 1 << 20;
 
 /// Encodes a key for an RDB file, and passes the result to `emit` in chunks, so that a large collection is never copied as a whole.

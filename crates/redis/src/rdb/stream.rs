@@ -20,7 +20,7 @@ const DELETED: i64 = 1;
 const SAME_NAMES: i64 = 2;
 /// Maximum number of entries to write to one listpack.
 const ENTRIES_MAX: usize = 100;
-/// A listpack ends with the entry that brings it to this size.
+/// The target size of a listpack. A listpack ends after the first entry with which it reaches this size.
 const LISTPACK_BYTES: usize = 1 << 20;
 
 /// The RDB type that introduced the ID of the first entry, the highest deleted ID, and the counters of added and read entries.

@@ -306,7 +306,8 @@ fn only_padding_and_a_transfer_mark_may_follow_the_end_of_a_file() {
     }
 }
 
-/// The checksum of two concatenated payloads is that of the second, so it does not reveal them.
+/// Two concatenated payloads end with a valid checksum, that of the second payload. The checksum alone therefore
+/// does not detect the extra data.
 #[test]
 fn data_after_the_end_of_a_payload_is_an_error() {
     let payload = dump(&Value::String("value".into()));

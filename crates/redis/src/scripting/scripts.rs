@@ -56,7 +56,8 @@ impl Scripts {
         self.cache.get(digest, &tenant, store.now_ms()).map_or(stored, |text| Ok(Some(text)))
     }
 
-    /// Returns a time after the latest flush. Call it before accessing the store, so that a concurrent flush removes the script.
+    /// Returns the load time for a script, which is always after the latest flush. Call this method before
+    /// accessing the store, so that a concurrent flush gets a time that removes the script.
     fn load_time_ms(&self, store: &dyn KeyValue) -> u64 {
         store.now_ms().max(self.cache.flushed_ms() + 1)
     }

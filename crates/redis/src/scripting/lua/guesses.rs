@@ -26,7 +26,8 @@ pub(super) type CallSite = (Id, Option<usize>);
 
 struct History {
     last_reply: Reply,
-    /// Each real reply allows one guess, so that a loop that ends with its data locks at most twice as many keys as it needs.
+    /// Each real reply allows one guess. A loop whose end depends on the data that it reads then locks at most
+    /// twice as many keys as it needs.
     guesses_left: usize,
 }
 

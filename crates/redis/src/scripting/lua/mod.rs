@@ -370,7 +370,8 @@ impl Interpreter {
     }
 }
 
-/// Whether a result is the error of a function. `call.lua` catches that error to add its position, and returns it with a mark.
+/// Whether a result is an error that a library's function has raised. `call.lua` catches such an error to add its
+/// position. It then returns the error as a result, marked with the field `raised`.
 fn is_raised_by_function(result: &Table) -> bool {
     result.raw_get::<Value>("raised").is_ok_and(|mark| mark.as_table() == Some(result))
 }

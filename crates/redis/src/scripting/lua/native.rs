@@ -68,7 +68,8 @@ fn seed_random(lua: &Lua, seed: i32) -> mlua::Result<()> {
     Ok(())
 }
 
-/// Returns the digits of the address that `tostring` shows for another table, function or coroutine. It is the same in each run of a transaction.
+/// Returns the digits of a new address, which `tostring` shows for a table, function or coroutine. Each run of a
+/// transaction gets the same sequence of addresses.
 fn new_address(lua: &Lua, (): ()) -> mlua::Result<String> {
     Ok(format!("{:012x}", script_state(lua)?.store.random_number() >> 16))
 }
@@ -139,7 +140,8 @@ fn redis_call(
     let arguments = values::to_arguments(arguments)?;
     let reply = match arguments.and_then(|arguments| execute_command(lua, &mut state, &arguments)) {
         Ok(reply) => reply,
-        // The error may become that of the script, whose earlier writes take effect.
+        // The script may fail with this error, and its earlier writes then take effect. So the error must not say
+        // that nothing was written.
         Err(error) if state.store.writing_commands() > state.earlier_writes => error.without_promise().into(),
         Err(error) => error.into(),
     };

@@ -31,7 +31,7 @@ pub(in super::super) struct Settings {
     pub(super) decodes_invalid_numbers: bool,
     /// Whether decoded arrays get a metatable that marks them as arrays, so that an empty one is not encoded as an object.
     pub(super) marks_arrays: bool,
-    /// Is only reported: it does not change any result in Redis either.
+    /// The setting `encode_keep_buffer`. Scripts can set and read it, but it affects no result, as in Redis.
     keeps_buffer: bool,
 }
 
