@@ -18,7 +18,7 @@ pub type SystemClock = Arc<dyn Fn() -> Duration + Send + Sync>;
 /// The value of `system_offset` while the clock simply is the system clock. That is the case before the first vote.
 const UNGUARDED: i64 = i64::MIN;
 
-/// How often the time had been corrected at some moment.
+/// The number of times that the clock had been corrected, as read at some moment.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ClockCorrections(u64);
 
@@ -68,7 +68,8 @@ impl WallClock {
         if differ(system_offset, microseconds(system) - monotonic) {
             self.await_vote(STEP_WAIT_MAX);
         } else if offset == system_offset {
-            // A measured offset is less precise than the clocks of different nodes may be.
+            // The system clock needs no correction, so use it directly. The measured offset has an error, which
+            // may exceed the skew between the clocks of different nodes.
             return system;
         }
         Duration::from_micros(monotonic.saturating_add(offset).try_into().unwrap_or(0))
@@ -109,8 +110,8 @@ impl WallClock {
         self.corrections.fetch_add(1, SeqCst);
     }
 
-    /// Whether the time has been corrected since `before`. A write must not be acknowledged then: it may already have expired, or
-    /// have lost to an earlier write.
+    /// Whether the time has been corrected since `before`. If so, a write that has used the wrong time must not be
+    /// acknowledged: its value may already have expired, or may have lost to an earlier write.
     pub(crate) async fn was_wrong(&self, before: ClockCorrections) -> bool {
         if self.is_in_doubt() {
             self.settled().await;

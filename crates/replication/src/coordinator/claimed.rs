@@ -80,7 +80,8 @@ impl WriteAttempt<'_> {
         self.installed.placement(self.token).preference.iter().copied().filter(is_up)
     }
 
-    /// Awaits a transaction on a key for the request timeout. Returns `None` if too few replicas are up, and the quorum may be sloppy.
+    /// Awaits a transaction on a key, for at most the request timeout. Returns `None` if too few replicas are up
+    /// and a sloppy quorum is allowed.
     async fn unless_majority_is_down<T>(
         &self,
         transaction: impl Future<Output = Result<T, RequestError>>,

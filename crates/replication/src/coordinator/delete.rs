@@ -3,9 +3,11 @@
 //! The first reachable replica coordinates all deletions of a key, and stores their tombstones under the slot's lock:
 //!
 //! * If its copy has a value, it replaces that value. Only one deletion finds each value.
-//! * Otherwise it reads all replicas, because it may have missed a write. If none has a value, the deletion is only a read. It still
-//!   leaves a tombstone, for values that exist only as hints. That tombstone is *backdated*, so that it does not hide a concurrent
-//!   plain write, which no deletion would have counted. Transactions are backdated further, so only the lock protects their writes.
+//! * Otherwise it reads all replicas, because it may have missed a write. If none has a value, the deletion is
+//!   only a read. It still leaves a tombstone, for values that exist only as hints. That tombstone is *backdated*,
+//!   so that it does not hide a concurrent plain write, which no deletion would have counted. Backdating does not
+//!   protect the writes of transactions, because they are backdated even further. Only the slot's lock protects
+//!   them.
 //!
 //! If a long transaction holds the lock, the deletion becomes a transaction too, and waits in the slot's queue.
 
@@ -22,10 +24,11 @@ use dynamo::token::slot;
 use dynamo::write::{OnClaim, StepResult};
 use tokio::time::timeout;
 
-/// How often a deletion may find a value on other replicas, and then lose it to another deletion.
+/// Maximum number of attempts of a deletion. It is repeated if it finds a value, but another deletion removes that
+/// value first.
 const ATTEMPTS_MAX: usize = 8;
-/// A deletion waits for the slowest replica for the replica timeout divided by this. It then continues, because availability matters
-/// more than its count.
+/// The replica timeout divided by this is how long a deletion waits for the slowest replica. The deletion then
+/// continues, because availability matters more than an exact count of the deleted keys.
 const TIMEOUT_DIVISOR: u32 = 2;
 
 /// What a replica has found out about a key that is to be deleted.
@@ -52,7 +55,7 @@ impl WriteAttempt<'_> {
         for _ in 0..ATTEMPTS_MAX {
             let lookup = self.look_up(mode).await?;
             let backdated = match lookup {
-                // After a recent flush, the tombstone would hide nothing more.
+                // A recent flush already hides everything that the tombstone would hide, so store nothing.
                 Lookup::Missing(timestamp) if replica.flushes.is_timestamp_flushed(key, timestamp) => {
                     return Ok(not_found(timestamp));
                 }
@@ -60,7 +63,8 @@ impl WriteAttempt<'_> {
                 Lookup::Exists | Lookup::Unknown => None,
                 Lookup::Claimed => break,
             };
-            // The lock excludes other deletions, and a first transaction on the key, such as `GETDEL` or `SET NX`.
+            // The lock excludes other deletions. It also excludes the key's first transaction, such as `GETDEL` or
+            // `SET NX`.
             let lock = timeout(DELETION_LOCK_TIMEOUT, coordinator.transactions.lock_slot(slot(key))).await;
             if lock.is_err() && self.are_all_replicas_up() {
                 return Ok(StepResult::Locked);
@@ -96,7 +100,8 @@ impl WriteAttempt<'_> {
         let started = match mode {
             TimestampMode::Within(_) => now,
             TimestampMode::Proposed(proposed) if proposed.plus_ms(PROPOSAL_AGE_MAX_MS) >= now => proposed.min(now),
-            // The deletion must keep its timestamp, or its timestamp must be rejected.
+            // The tombstone cannot be backdated. A final timestamp must not change, and a proposed one that is too
+            // old must be rejected.
             TimestampMode::Proposed(_) | TimestampMode::Final(_) => return Ok(Lookup::Unknown),
         };
         // Delays the removal of tombstones until the value that is read has been stored.

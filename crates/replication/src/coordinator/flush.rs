@@ -67,7 +67,8 @@ impl Coordinator {
         let announced = self.broadcast(&Operation::AnnounceFlush(announcement), limits.replica_timeout).await?;
         let majorities = self.check_majorities(&announced);
         let cutoff = Cutoff::from_clocks(announced.clocks.values().copied().collect());
-        // Such a cutoff would advance all clocks to it, and no tombstone would be collected until then.
+        // Refuse a cutoff that is far in the future. It would advance the clocks of all nodes, and no tombstone
+        // would be collected until real time had reached it.
         let is_distant =
             limits.guards_clock && cutoff.timestamp > self.quorum.replica.clock.now().plus_ms(Clock::DRIFT_MAX_MS);
         if majorities.is_err() || is_distant {
@@ -117,8 +118,8 @@ impl Coordinator {
         let _ = timeout(self.quorum.limits.replica_timeout, responses.take(needed).count()).await;
     }
 
-    /// Sends a message to all reachable members, and collects their responses. It waits for unfit peers only if the other members
-    /// have no majorities.
+    /// Sends a message to all reachable members, and collects their responses. It normally does not wait for unfit
+    /// peers. It waits for them only while the responses so far lack a majority in some partition.
     async fn broadcast(&self, message: &Operation, wait_max: Duration) -> Result<Responses, RequestError> {
         let installed = self.quorum.installed()?;
         let send = async |member: &Member| {

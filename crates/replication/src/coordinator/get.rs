@@ -117,7 +117,8 @@ impl Coordinator {
         self.quorum.retry_on_new_ring(|| self.attempt_read(&key, options, &wanted, None)).await
     }
 
-    /// `wanted` applies unless this node reads its own copy.
+    /// Makes one attempt to read a key. `wanted` says what to request from the replicas. It is ignored if this
+    /// node reads its own copy.
     async fn attempt_read(
         &self,
         key: &Bytes,
@@ -165,7 +166,8 @@ impl Coordinator {
         let read = |installed: &InstalledRing| {
             let slot = slot(key);
             let list = preference_list(installed, slot);
-            // Most keys of a standalone client end here.
+            // Return early if the read needs a quorum and there is no lease. For a client that is not
+            // cluster-aware, this is the case for most keys.
             if read_quorum_size(installed, list, options) > 1 && !self.quorum.replica.read_leases.may_hold(slot) {
                 return None;
             }
@@ -183,7 +185,8 @@ impl Coordinator {
         self.quorum.ring.with_current(read)?
     }
 
-    /// A sick node leaves reads to the other replicas, unless the client has asked for a quorum that may need it.
+    /// Whether a read may use this node's copies. A sick node leaves reads to the other replicas. The exception is
+    /// a read for which the client has specified a quorum, because that quorum may need this node.
     fn uses_local_copies(&self, options: Consistency) -> bool {
         options.read.is_some() || !self.quorum.peers.diagnosis().is_dispensable
     }
@@ -228,7 +231,8 @@ impl Coordinator {
         let peers = &self.quorum.peers;
         let is_nearby = |member: MemberIndex| installed.view.are_in_same_zone(me, member);
         let is_fit = |member| peers.by_index(member).is_some_and(|peer| peer.is_up() && !peer.is_unfit());
-        // The marks of other zones may only reflect their distance.
+        // Consider only whether this node marks the member as slow. Nodes in other zones may mark it merely
+        // because it is far from them.
         let is_healthy = |member| is_fit(member) && !peers.ranking().marks(me, member);
         peers.first_other_replica(installed, list).filter(|&first| !is_nearby(first))?;
         list.iter().copied().find(|&member| is_nearby(member) && is_healthy(member))

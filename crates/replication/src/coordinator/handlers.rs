@@ -42,7 +42,8 @@ impl Coordinator {
         Ok(reply::Result::Found(Found { objects: vec![object], ..Found::default() }))
     }
 
-    /// Stores a hint for an unreachable member. A hint for this node itself is one that a full disk has refused.
+    /// Stores a hint for an unreachable member. If the hint's target is this node itself, the sender is delivering
+    /// a hint that a full disk has refused before. Its object is then merged into the local copy.
     pub async fn handle_hint(
         &self,
         installed: &InstalledRing,
@@ -191,7 +192,8 @@ impl Coordinator {
             let written = tokio::select! {
                 biased;
                 written = attempt.run(attempt.route().coordinate(), None) => written,
-                // The sender of a deletion waits for as long as it receives heartbeats, even if this node receives nothing.
+                // Give up on a deletion if this node is cut off. Its sender waits for as long as it receives this
+                // node's heartbeats, and those may still arrive while this node receives nothing.
                 () = self.quorum.wait_until_cut_off(), if w > 1 && write.payload == Payload::Tombstone => {
                     Err(outcome_unknown().into())
                 }

@@ -87,8 +87,9 @@ impl<'a> WriteAttempt<'a> {
         route.start(may_coordinate, || peers.first_replica(self.installed, &route.placement.preference))
     }
 
-    /// Makes this attempt of a client's write, and any further ones. `corrections` is from before the write used the time. `stored` is
-    /// set if the attempt has already started its replication.
+    /// Makes this attempt of a client's write, and any further ones. `corrections` is the number of clock
+    /// corrections, and must have been read before the write used the time. `stored` is set if the attempt has
+    /// already started its replication.
     pub(super) async fn complete(
         self,
         corrections: ClockCorrections,
@@ -259,8 +260,9 @@ impl<'a> WriteAttempt<'a> {
         local.replicated();
         // The other replicas may have reported a FLUSHDB with a later timestamp, which would hide the write.
         if written.timestamp <= replication.flush_time() {
-            // Clients may have read a slow write before the flush, so it must not take effect again. But it cannot be acknowledged
-            // either: if this node's clock is behind, the flush may have come first.
+            // A write that a flush hides is normally retried. A slow write must not be, because clients may have
+            // read it before the flush, and it would take effect twice. It cannot be acknowledged either: if this
+            // node's clock is behind, the flush may have come before the write.
             if replication.started.elapsed() >= replica.lifetimes.repetition_after_flush {
                 return Err(outcome_unknown().into());
             }
@@ -285,8 +287,10 @@ impl<'a> WriteAttempt<'a> {
         Ok(StepResult::Written(written))
     }
 
-    /// Ensures that the next write of the key gets a later timestamp than `future`. The clock ignores a timestamp beyond its drift limit,
-    /// so this node then needs the value itself. Returns `false` if a read finds no such value, which therefore was not acknowledged.
+    /// Ensures that the next write of the key gets a later timestamp than `future`. Normally the clock has already
+    /// advanced past `future`. But the clock ignores a timestamp beyond its drift limit, so in that case this node
+    /// reads the value from a majority, and stores it locally. Returns `false` if the read finds no such value,
+    /// which means that the value was never acknowledged.
     async fn fetch_distant_value(&self, future: Hlc) -> Result<bool, AttemptError> {
         let Self { coordinator, installed, key, token, .. } = *self;
         let replica = &coordinator.quorum.replica;
@@ -319,9 +323,10 @@ impl<'a> WriteAttempt<'a> {
             self.wait_for_transactions().await?;
         }
         if installed.view.ring().level >= DATA_LEVEL_EXACT_DELETE {
-            // A later deletion finds no value on the replicas. Wait until even its backdated tombstone would replace this write. The
-            // extra millisecond covers the part of a timestamp that is finer than that. The wait also keeps a blind overwrite from hiding
-            // a later put whose coordinator has a slower clock.
+            // A later deletion would find no value on the replicas, and so would backdate its tombstone. Delay the
+            // acknowledgement until even a backdated tombstone would replace this write. The extra millisecond
+            // covers the fraction of a millisecond in a timestamp. The wait also keeps a blind overwrite from
+            // hiding a later put whose coordinator has a slower clock.
             sleep_until(timestamped_at + Duration::from_millis(BACKDATING_MS + 1)).await;
         }
         Ok(StepResult::Written(written))

@@ -5,8 +5,9 @@
 //! Normally, a write whose timestamp is too old is retried with a new timestamp. A shared timestamp cannot change, because other keys
 //! may already have been written with it. The keys are therefore read first, to choose a timestamp that is later than their values.
 //!
-//! A write with an old timestamp cannot be acknowledged, so a long command takes a new one from time to time. It writes slot by slot,
-//! which divides only a slot that alone takes seconds.
+//! A write with an old timestamp cannot be acknowledged, so a long command takes a new timestamp from time to
+//! time. The command writes slot by slot, and normally changes its timestamp between two slots. The keys of one
+//! slot get different timestamps only if writing that slot alone takes seconds.
 
 use super::Coordinator;
 use super::put::{StoredWrite, WriteAttempt};
@@ -41,7 +42,8 @@ impl Coordinator {
         options: Consistency,
     ) -> Vec<Result<Written, RequestError>> {
         let replica = &self.quorum.replica;
-        // With its bits reversed, a slot is followed by one of a distant partition, which spreads the load.
+        // Sort by the slot number with its bits reversed. Each slot is then followed by a slot of a distant
+        // partition, which spreads the load.
         let mut order: Vec<(u16, usize)> =
             writes.iter().map(|(key, _)| slot(key).reverse_bits()).zip(0..).collect();
         order.sort_unstable();
@@ -90,7 +92,8 @@ impl Coordinator {
         options: Consistency,
     ) -> Vec<(usize, Result<Written, RequestError>)> {
         let QuorumClient { replica, peers, ring, .. } = &*self.quorum;
-        // Deletions take other steps, a sick node forwards its writes, and a full commit queue makes each of them wait.
+        // Writes are not grouped in three cases. Deletions follow different steps. A sick node forwards its
+        // writes. If the commit queue is full, each write has to wait for capacity.
         let may_group = writes[group[0].0].1.payload != Payload::Tombstone
             && !peers.diagnosis().is_dispensable
             && !replica.committer().has_backlog();

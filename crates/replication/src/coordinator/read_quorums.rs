@@ -1,4 +1,5 @@
-//! Makes the requests that list or count keys fail where a read of one key would.
+//! Checks the quorums of requests that list or count keys, so that they fail whenever a read of a single key
+//! would.
 //!
 //! Such a request does not read hints. It only checks that enough fallbacks are up for a sloppy read, and may then miss keys.
 

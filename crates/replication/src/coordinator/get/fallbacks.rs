@@ -44,8 +44,9 @@ impl QuorumRead {
         self.machine.lock().has_quorum()
     }
 
-    /// Returns the hints that `fallback` stores for the key. Up to version 0.9.0, it returns only the one for the `target` replica.
-    /// Returns empty bytes if the fallback has no hint, and `None` if it cannot be read.
+    /// Returns the hints that `fallback` stores for the key. Returns empty bytes if the fallback has no hint, and
+    /// `None` if it cannot be read. A fallback of version 0.9.0 or earlier returns only the hint for the `target`
+    /// replica.
     async fn read_hint(&self, fallback: MemberIndex, target: MemberIndex) -> Option<Bytes> {
         let quorum = &self.quorum;
         let key_read = &self.key_read;
@@ -61,7 +62,8 @@ impl QuorumRead {
         loop {
             match timeout(quorum.limits.replica_timeout, &mut response).await {
                 Ok(Ok(reply::Result::Found(mut found))) => return found.objects.pop().map(|found| found.object),
-                // The hint may be large, and the next fallback would have an older one, or none.
+                // Keep waiting while a long frame is arriving, because it may contain a large hint. The next
+                // fallback would have only an older hint, or none.
                 Err(_) if peer.is_sending_parts() && !self.has_timed_out() => {}
                 _ => return None,
             }

@@ -179,7 +179,8 @@ impl Group<'_> {
         }
     }
 
-    /// Returns `None` if the peer fails, or once a read of a single key would query another replica.
+    /// Waits for a peer's response. Returns `None` if the peer fails or is too slow. It is too slow at the point
+    /// at which a read of a single key would query another replica.
     async fn wait_for(
         &self,
         peer: &Peer,
@@ -200,7 +201,8 @@ impl Group<'_> {
 }
 
 impl Query {
-    /// Whether only this node and the peer hold leases. Another holder may lack a write that both have, and then needs a write-back.
+    /// Whether all lease holders take part in this query, which means that each is this node or the peer. Any
+    /// other holder may lack a write that both of them have, and would then need a write-back.
     fn includes_all(&self, quorum: &QuorumClient, lease_holders: &[NodeId]) -> bool {
         lease_holders.iter().all(|&holder| holder == self.peer.node_id() || holder == quorum.ring.node_id())
     }

@@ -1,7 +1,8 @@
 //! Lets a node that is not a replica read from the first replica alone, while that replica has a read lease.
 //!
-//! The replica reports in each response whether it has read under a lease. If it has not, the read needs a second replica. Querying
-//! that one only then would cost a second round trip, so both are queried at once unless recent responses predict a lease.
+//! The replica reports in each response whether it has read under a lease. If it has not, the read needs a second
+//! replica. Querying the second replica only after that response would cost another round trip. Both replicas are
+//! therefore queried at once, unless recent responses predict a lease.
 
 use crate::coordinator::Coordinator;
 use crate::replica::{HolderState, ReadPermit};
@@ -11,9 +12,11 @@ use bytes::Bytes;
 use dynamo::token::Token;
 
 impl Coordinator {
-    /// Whether this node may read a key for a peer under a lease. If it is eligible but has none, it requests one after repeated calls.
+    /// Whether this node may read a key for a peer under a lease. If this node is eligible for a lease but has
+    /// none, the call counts as a lease miss. After repeated misses, the node requests a lease.
     ///
-    /// As for a client of this node, the read is valid only if the key has no unreplicated write afterwards.
+    /// After the read, the caller must check that the key has no unreplicated write. Otherwise the read is not
+    /// valid. The same rule applies to reads for this node's own clients.
     pub(in crate::coordinator) fn has_lease_for_peer(
         &self,
         installed: &InstalledRing,

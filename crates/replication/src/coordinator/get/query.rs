@@ -150,7 +150,8 @@ impl QuorumRead {
         }
         let read = match ask {
             Ask::Object => self.request(),
-            // A hash under a lease would not complete the read.
+            // Do not ask for a read under a lease: a hash alone would not complete the read, even from a
+            // leaseholder.
             Ask::Hash => Read { accepts_summary: true, accepts_lease: false, ..self.request() },
             Ask::Reply(command) => {
                 let now_ms = self.quorum.replica.clock.now_ms();

@@ -22,8 +22,8 @@ use std::sync::atomic::Ordering::Relaxed;
 /// An object below this size is returned whole, which also saves the second read if copies differ.
 const SUMMARIZED_BYTES_MIN: usize = 256;
 
-/// Gives a command one key, and the local copies of its pages up to a total of [`SMALL_BYTES_MAX`]. The command detects a stale page by
-/// the hash in its parent.
+/// The objects that a command may read: one key, and the local copies of its pages up to a total of
+/// [`SMALL_BYTES_MAX`]. The command detects a stale page by the hash that the page's parent stores.
 struct OneKey {
     replica: Arc<Replica>,
     key: Bytes,
@@ -46,8 +46,8 @@ impl Objects for OneKey {
 }
 
 impl Coordinator {
-    /// Returns the summary of a local copy, with the reply to `command` unless that is empty. Returns `None` if the requester should get
-    /// the object instead.
+    /// Returns the summary of a local copy. If the request has a `command`, the summary includes that command's
+    /// reply. Returns `None` if the requester should get the object instead.
     pub(in crate::coordinator) async fn summarize(
         &self,
         key: &Bytes,
@@ -70,7 +70,8 @@ impl Coordinator {
             Arc::new(OneKey { replica: replica.clone(), key: key.clone(), object, page_bytes: 0.into() });
         let mut write_context =
             replica.timestamper.transaction_write_context(placeholder_actor(), &mut replica.clock.stopped(), None);
-        // The requester judges the expiry of objects that it fetches, and its clients must not see a key expire at two different times.
+        // Use the requester's time. The requester also uses it for the expiry of the objects that it fetches, and
+        // its clients must not see a key expire at two different times.
         if *now_ms > 0 {
             write_context.now_ms = *now_ms;
         }
