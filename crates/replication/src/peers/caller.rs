@@ -16,7 +16,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-/// The reading that stands for no reading. Nodes before 0.7.0 send no others.
+/// The value that means that a frame has no clock reading. Nodes before version 0.7.0 always send this value.
 const NO_READING: u64 = 0;
 
 /// This process's monotonic clock. A *reading* is a time on it, in microseconds.
@@ -54,8 +54,9 @@ impl PeerClock {
         }
     }
 
-    /// Adds the moment from which this node counts the peer's silence to a frame of requests: as this node's reading, and as a reading
-    /// that the peer's clock had certainly reached. `outstanding_since` is the time since which replies have been outstanding.
+    /// Adds to a frame of requests the moment from which this node counts the peer's silence. The frame states
+    /// that moment on both clocks: as a reading of this node's clock, and as a reading that the peer's clock had
+    /// certainly reached by then. `outstanding_since` is the time since which replies have been outstanding.
     pub(super) fn stamp(&self, frame: &mut Frame, own: Clock, outstanding_since: Option<Instant>) {
         if let Some((reading, arrived)) = *self.0.lock() {
             let since = outstanding_since.unwrap_or_else(Instant::now).max(arrived);
@@ -120,7 +121,8 @@ pub struct Caller(Option<Sent>);
 #[derive(Clone, Debug)]
 struct Sent {
     stream: Arc<Inbound>,
-    /// The earliest time from which the peer may count this node's silence. If the peer sends no readings, the request's arrival.
+    /// The earliest time from which the peer may count this node's silence. If the peer sends no readings, this is
+    /// the time at which the request arrived.
     at: Instant,
     /// The peer's reading at that time.
     sender_reading: u64,

@@ -202,8 +202,9 @@ impl Peer {
         !self.has_stream() && self.connect_deadline.lock().elapsed() >= time
     }
 
-    /// Whether a broadcast that must not be delayed waits for the peer. It does if the peer is [responsive](Self::is_responsive), or if
-    /// its pending requests have reached about half of their limit, so that the caller slows down before requests are dropped.
+    /// Whether a broadcast that must not be delayed waits for this peer's reply. It waits for a peer that is
+    /// [responsive](Self::is_responsive). It also waits for a peer that is up and whose pending requests have
+    /// reached about half of their limit. That slows the caller down before requests are dropped.
     pub(super) fn is_awaited(&self) -> bool {
         let has_backlog = || self.pending.len() * 2 > self.requests_max || self.outstanding_bytes.is_half_full();
         self.is_responsive() || (self.is_up() && has_backlog())
@@ -215,7 +216,7 @@ impl Peer {
         self.hello.lock().clone()
     }
 
-    /// Returns that flag of the handshake, without copying the rest.
+    /// Returns the `supports_groups` flag of the peer's handshake, without copying the whole handshake.
     pub(crate) fn supports_groups(&self) -> bool {
         self.hello.lock().supports_groups
     }
@@ -373,11 +374,12 @@ impl Peer {
         }
     }
 
-    /// Removes the requests whose flags `hello` lacks, and fails them as an older node would. This check cannot be made when a
-    /// request is queued: it may wait for a new stream, and the peer may have restarted with another version.
+    /// Removes the requests that the peer does not support according to its handshake, `hello`, and fails them as
+    /// an older node would. This check cannot be made when a request is queued: the request may wait for a new
+    /// stream, and the peer may have restarted with another version by then.
     fn reject_unsupported(&self, requests: &mut Vec<Request>, hello: &Hello) {
         for request in requests.extract_if(.., |request| !is_supported(request, hello)) {
-            // A notice is not pending.
+            // A notice expects no reply, so it has no entry in `pending` to fail.
             let Some(Pending { is_prompt, on_reply, _reservation, .. }) = self.pending.take(request.id) else {
                 continue;
             };

@@ -20,11 +20,11 @@ use uuid::Uuid;
 
 /// Interval between votes while the majority agrees with the system clock.
 const VOTE_INTERVAL: Duration = Duration::from_secs(30);
-/// The interval otherwise.
+/// Interval between votes while no majority agrees with the system clock.
 const DISPUTED_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a vote waits for a peer's clock. Writes wait somewhat longer, because a second poll may follow.
 const POLL_TIMEOUT: Duration = Duration::from_secs(1);
-/// The same at startup, where it includes the time to connect to the peers.
+/// How long the first vote after startup waits for a peer's clock. This includes the time to connect to the peers.
 const FIRST_POLL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// One reading of a peer's system clock.
@@ -48,7 +48,7 @@ pub struct ClockStatus {
     pub is_overruled: bool,
     /// How far the system clock is ahead of the median of the clocks that were read. Negative if it is behind.
     pub system_ahead_ms: i64,
-    /// The same for the time that the node uses.
+    /// How far the time that the node uses is ahead of that median. Negative if it is behind.
     pub ahead_ms: i64,
 }
 
@@ -86,7 +86,8 @@ impl Peers {
         *self.clock_status.lock()
     }
 
-    /// Waits for any pending vote, and returns whether this node may delete data because of its time.
+    /// Waits for any pending vote, and returns whether this node's time is reliable enough to delete data based on
+    /// it.
     pub async fn is_time_confirmed(&self) -> bool {
         self.replica.clock.wall.settled().await;
         !self.clock_status().is_unconfirmed
@@ -133,7 +134,8 @@ impl Peers {
         let mut result = self.poll_clocks(ring, has_stepped, time_limit, &mut vote).await;
         if result.is_none() && (!is_certain || self.clock_status().was_cut_off) && self.limits.guards_clock {
             result = self.confirmed_time_of_any_peer().await.map(|confirmed| vote.result_from_peer(confirmed));
-            // Of two confirmed times, the earlier one belongs to the node that was suspended.
+            // If this node's own time is confirmed too, accept only a later time from the peer. When two confirmed
+            // times differ, the earlier one belongs to a node that was suspended.
             result = result.filter(|&offset| !is_certain || (offset > in_use && differ(offset, in_use)));
         }
         let ahead_ms = |offset: i64| offset.saturating_sub(vote.median()) / 1000;
@@ -156,7 +158,8 @@ impl Peers {
         }
         drop(status);
         self.update_standings();
-        // Writes may be waiting because of a step during this vote.
+        // If the system clock has stepped during this vote, writes may be waiting because of that step. Let them
+        // wait for another vote.
         if clock.has_stepped(clock.measure_system_offset()) {
             clock.vote_wanted.notify_one();
         } else {

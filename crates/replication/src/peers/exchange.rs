@@ -36,7 +36,8 @@ use uuid::Uuid;
 
 /// Maximum number of reply frames that are queued for writing.
 const REPLY_FRAMES_MAX: usize = 8;
-/// After the commands of a frame's reads have executed for this long, their replies are sent and other tasks run.
+/// Reads may carry commands to execute. Once the commands of one frame have run for this long, the replies so far
+/// are sent, and the task yields to other tasks.
 const COMMANDS_SLICE: Duration = Duration::from_millis(5);
 /// How long a node that has just started waits for its peers to connect, and the interval at which it checks.
 const PEERS_WAIT_MAX: Duration = Duration::from_secs(1);
@@ -179,8 +180,9 @@ impl PeerService {
         closed
     }
 
-    /// Waits briefly until each other member has a stream in both directions, or has been found to be down. A node calls this before it
-    /// serves clients. A member that is not connected yet still leads the hash slots of this node, and two leaders preempt each other.
+    /// Waits briefly until each other member has a stream in both directions, or has been found to be down. A node
+    /// calls this before it serves clients. A member that is not connected to this node yet still leads hash slots
+    /// in its place. If this node led them too, the two leaders would preempt each other.
     pub async fn wait_for_peers(&self) {
         let Some(installed) = self.peers.ring.load() else { return };
         let is_settled = |incarnation: Uuid| {
@@ -314,7 +316,8 @@ impl Session {
         }
     }
 
-    /// Removes the writes from `requests`, and refuses them. A storage error would let hints replace this replica without a probe.
+    /// Removes the writes from `requests`, and refuses them as `Overloaded`. After a storage error instead, the
+    /// sender would count hints in place of this replica, without first probing whether it is down.
     async fn refuse_writes(&self, requests: &mut Vec<Request>, arrived_us: u64) {
         let refusal = failure_reply(failure::Code::Overloaded, "its disk cannot keep up");
         let refused = requests.extract_if(.., |request| is_write(request));
@@ -407,7 +410,8 @@ impl Session {
             let id = request.id;
             let is_write = is_write(&request);
             let mut handled = self.handler.clone().handle(request, frame_guard.caller.clone());
-            // The frame bounds this work. Once the task's budget is used up, each request would have to wait in another task.
+            // Bypass Tokio's cooperative budget, because the frame's size already bounds this work. Otherwise,
+            // once the budget was used up, each remaining request would have to wait in another task.
             match unconstrained(&mut handled).now_or_never() {
                 Some(_) if id == NOTICE_ID => {}
                 Some(Handled::Done(result)) => {

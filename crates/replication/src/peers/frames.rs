@@ -22,7 +22,8 @@ use uuid::Uuid;
 /// The first bytes of a peer stream, which differ from the HTTP/2 preface. The last byte is the protocol version.
 pub(super) const PREFACE: [u8; 8] = *b"annulus\x02";
 
-/// Maximum size of a frame with several requests or replies, and of any message for version 0.9.0 or earlier.
+/// Maximum size of a frame with several requests or replies. For a peer of version 0.9.0 or earlier, this is the
+/// maximum size of every message.
 pub const FRAME_BYTES_MAX: usize = 64 << 20;
 /// Maximum size of any other message between nodes. The storage engine holds no larger object either.
 pub const MESSAGE_BYTES_MAX: usize = u32::MAX as usize;
@@ -38,8 +39,9 @@ const RESERVE_BYTES_MAX: usize = 1 << 20;
 const WRITE_BYTES_MAX: usize = 1 << 20;
 /// A write buffer that has grown beyond this many bytes is freed after the next flush.
 const RETAINED_BYTES_MAX: usize = 4 << 20;
-/// Timeout for writing replies to a peer that does not read them. Without it, the requests of a vanished host would stay in flight
-/// until TCP detects the failure, which takes many minutes. It applies to each `FRAME_BYTES_MAX`.
+/// Timeout for writing replies to a peer that does not read them. Without it, the requests of a vanished host
+/// would stay in flight until TCP detects the failure, which takes many minutes. A long write gets this much time
+/// for each `FRAME_BYTES_MAX` bytes.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The reason why a frame could not be read or written. The stream is unusable afterwards, unless `FrameWriter::add` failed.
@@ -112,7 +114,8 @@ fn frame_bytes_max(hello: &Hello) -> usize {
     if hello.supports_large_frames { MESSAGE_BYTES_MAX } else { FRAME_BYTES_MAX }
 }
 
-/// Returns the reply that replaces a request or reply that is too long for the peer, so that it does not close the stream.
+/// Returns the failure reply for a request or reply that is too long for the peer. Sending the long message itself
+/// would make the peer close the stream.
 fn too_long(id: u64, code: failure::Code, bytes: usize) -> Reply {
     let message = format!("a message has {bytes} bytes; nodes up to version 0.9.0 accept {FRAME_BYTES_MAX}");
     let failure = Failure { code: code as i32, message, ..Failure::default() };

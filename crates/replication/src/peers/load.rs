@@ -1,7 +1,8 @@
 //! Decides whether this node must limit the requests of its clients, and whether background work must yield to them.
 //!
-//! A node is *busy* while work queues up for its CPU or its disk, and *saturated* if its clients are active meanwhile. It is
-//! *under pressure* if it or several of its peers are saturated: a new node is idle itself, but forwards its requests to the old ones.
+//! A node is *busy* while work queues up for its CPU or its disk. It is *saturated* if it is busy while its
+//! clients are active. It is *under pressure* if it is saturated itself, or if several of its peers are. The peers
+//! count because a new node is idle itself, but forwards its requests to the old nodes.
 
 use super::Peers;
 use dynamo::fitness::SAMPLE_INTERVAL;
@@ -10,9 +11,11 @@ use std::time::Duration;
 
 /// A timer that fires later than this has waited for the CPU. Rounding alone delays it by up to 2 ms.
 const LATENESS_TOLERATED: Duration = Duration::from_millis(4);
-/// One saturated peer is not enough, or a hot key would slow down the clients of all nodes.
+/// Number of saturated peers that put this node under pressure. If one were enough, a single hot key would slow
+/// down the clients of all nodes.
 const SATURATED_PEERS_MIN: usize = 2;
-/// A request may take as long as this many commits, within the following bounds. With less, a slow disk would get too few writes per sync.
+/// Under pressure, a request may execute for as long as this many commits take, within the two bounds below. With
+/// a shorter time, a slow disk would get too few writes per sync.
 const COMMITS_PER_REQUEST: u32 = 3;
 const EXECUTION_TIME_MIN: Duration = Duration::from_millis(100);
 const EXECUTION_TIME_MAX: Duration = Duration::from_secs(1);
@@ -33,9 +36,9 @@ impl Samples {
 pub trait Clients: Send {
     /// Whether they have been active since the last call.
     fn are_active(&mut self) -> bool;
-    /// Under pressure, receives the time that a request may take to execute.
+    /// Sets how long a request may take to execute. It is `None` unless the node is under pressure.
     fn limit(&self, execution_time: Option<Duration>);
-    /// Receives whether sidecars should prefer other nodes.
+    /// Sets whether sidecars should prefer other nodes.
     fn turn_sidecars_away(&self, is_sick: bool);
 }
 

@@ -81,7 +81,8 @@ impl Marker {
         let marks = Marks {
             peers: marked,
             has_slow_commits: self.slowness.has_slow_commits(),
-            // Without a slow link, this would change the standings of a healthy ring to no effect.
+            // Report an overload only if some member marks a peer as slow. Otherwise the report would have no
+            // effect, but would still change the standings of a healthy ring.
             is_overloaded: self.slowness.is_overloaded() && peers.ranking().has_marked_peers(),
         };
         let previous = std::mem::replace(&mut *peers.own_marks.lock(), marks.clone());
@@ -115,7 +116,8 @@ impl Peers {
         let members = installed.view.ring().members.iter().map(|member| member.index);
         let mut neighbors =
             members.filter(|&other| other != me && installed.view.are_in_same_zone(me, other)).peekable();
-        // If the node is only far from the other zones, the sidecars in its zone are too.
+        // The node must also be slow as seen from its own zone. If it is merely far from the other zones, the
+        // sidecars in its zone are equally far from them, and would gain nothing by using other nodes.
         let is_slow_in_zone = match neighbors.peek() {
             Some(_) => ranking.is_marked_by_most(me, neighbors),
             None => !self.limits.zone_local_reads,

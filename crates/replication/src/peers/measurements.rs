@@ -22,7 +22,7 @@ pub(super) struct Measurements {
     round_trips: Option<RoundTrips>,
     /// The size of the large frames in both directions.
     large_bytes: u64,
-    /// The same for the previous interval, whose frames may delay replies in this one.
+    /// The value of `large_bytes` in the previous interval, whose frames may delay replies in this one.
     previous_large_bytes: u64,
     pace: Pace,
     /// The result of [`Slowness::long_round_trip`](dynamo::slowness::Slowness::long_round_trip).

@@ -20,11 +20,11 @@ use tokio_util::task::AbortOnDropHandle;
 
 /// A slow node pings a peer that has been silent for this long, because each reply has the peer's delay.
 const REPORT_INTERVAL: Duration = Duration::from_millis(200);
-/// An older report says nothing about the peer.
+/// Maximum age of a peer's report of its delay. An older report says nothing about the peer's current state.
 const REPORT_AGE_MAX: Duration = Duration::from_secs(1);
 /// Number of samples for which a healthy quorum is remembered. After each stall, a node briefly has no recent reports.
 const QUORUM_SAMPLES: u8 = 6;
-/// A shorter delay is reported as zero, which takes no space in a frame.
+/// A delay up to this long is reported as zero, which takes no space in a frame.
 const DELAY_NEGLIGIBLE: Duration = Duration::from_millis(10);
 /// An operation that has taken this long *hangs*.
 pub(super) const HUNG_AFTER: Duration = Duration::from_secs(2);
@@ -145,7 +145,8 @@ impl Monitor {
         let commit = Some(commits.last).filter(|time| !time.is_zero());
         self.load.commit_time = commit.unwrap_or(self.load.commit_time);
         let delays = [
-            // Commits are all alike, but most reads never reach the disk.
+            // Commits are all alike, so the last one is representative. Most reads never reach the disk, so use
+            // the longest one.
             Delay { time: commits.last.max(self.commits.stalled_for()), cause: Cause::Commits },
             Delay { time: reads.longest.max(self.reads.stalled_for()), cause: Cause::Reads },
         ];
@@ -154,7 +155,8 @@ impl Monitor {
         let sample = if commits.has_failed || reads.has_failed || committer.is_broken() {
             Delay::STORAGE_ERROR
         } else if lateness * 2 > time && reads.longest <= DELAY_TOLERATED {
-            // A pause of the process also lengthens the operations in progress. Only a read can itself block the timers.
+            // Blame the CPU even if operations were slow too, because a pause of the process also lengthens the
+            // operations in progress. The exception is a slow read: only a read can itself block the timers.
             Delay { time, cause: Cause::Cpu }
         } else if disk.time > DELAY_TOLERATED {
             Delay { time, ..disk }

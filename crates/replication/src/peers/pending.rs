@@ -22,7 +22,8 @@ const OVERSIZED_DIVISOR: usize = 4;
 pub(super) const NOTICE_ID: u64 = 0;
 /// How long a notice waits to share a frame. It may delay reads on the peer by as much.
 const NOTICE_DELAY: Duration = Duration::from_millis(1);
-/// A notice waits only if this many requests are pending, and at most until none is.
+/// A notice waits to share a frame only if at least this many requests are pending. It stops waiting once no
+/// request is pending.
 const BUSY_REQUESTS_MIN: usize = 2;
 
 /// A peer's reply, or the reason why there is none.
@@ -65,12 +66,14 @@ impl OutstandingBytes {
         Arc::new(Self { peer: AtomicUsize::new(0), total, bytes_max, has_uncounted: AtomicBool::new(false) })
     }
 
-    /// Reserves the bytes of a request, or returns `None` if they exceed the limit. This peer's bytes, including the request,
-    /// must not exceed the bytes that are still free. A slow peer therefore gets at most about half of `bytes_max`, and cannot starve
-    /// the other peers. A peer with no pending requests may exceed the limit. `share` returns the part of the free bytes that this
-    /// request may use.
+    /// Reserves the bytes of a request, or returns `None` if they exceed the limit.
     ///
-    /// One oversized request for each peer is not counted. It would never fit on a busy stream, and would shut out all others.
+    /// This peer's bytes, including the request, must not exceed the bytes that are still free. A slow peer
+    /// therefore gets at most about half of `bytes_max`, and cannot starve the other peers. `share` returns the
+    /// part of the free bytes that this request may use. A peer with no pending requests may exceed the limit.
+    ///
+    /// Each peer may also have one oversized request that is not counted. If it were counted, it would never fit
+    /// on a busy stream, and once admitted it would block all other requests.
     pub(super) fn reserve(self: &Arc<Self>, bytes: usize, share: fn(usize) -> usize) -> Option<Reservation> {
         let is_oversized = bytes > self.bytes_max / OVERSIZED_DIVISOR;
         if is_oversized && !self.has_uncounted.swap(true, Relaxed) {

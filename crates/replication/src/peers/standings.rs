@@ -15,7 +15,8 @@ use std::time::Duration;
 const UNFIT_MEMORY: Duration = Duration::from_secs(15);
 
 impl Peers {
-    /// Returns the current ranking. It is the order of the preference lists while a peer runs a release without ranking.
+    /// Returns the current ranking. While any peer runs a release without ranking, replicas are simply ranked in
+    /// the order of their preference lists.
     #[must_use]
     pub fn ranking(&self) -> Arc<Ranking> {
         self.ranking.load_full()
@@ -60,7 +61,8 @@ impl Peers {
     pub(crate) fn query_order(&self, installed: &InstalledRing, list: &[MemberIndex]) -> Members {
         let ranking = self.ranking.load();
         let mut order = ranking.order(list);
-        // The first replica may hold a lease. Any other can confirm its copy, so this node avoids its own slow links.
+        // Keep the first replica in front, because it may hold a lease. Any other replica can confirm the first
+        // one's copy, so order the others to avoid this node's own slow links.
         if let (Some(me), [_, others @ ..]) = (installed.me, &mut order[..])
             && ranking.has_marked_peers()
         {
@@ -79,10 +81,13 @@ impl Peers {
     pub(super) fn set_standing(&self, peer: &Peer, standing: proto::Standing) {
         let current = from_message(&standing);
         let previous = from_message(&std::mem::replace(&mut *peer.standing.lock(), standing));
-        // An idle stream would detect a failure only after many seconds. Until then, this node would seem to have the most links.
+        // Ping the members to which the peer has just lost its link. An idle stream would detect their failure
+        // only after many seconds. Until then, this node would seem to have more links than the other nodes.
         let newly_unlinked = &current.unlinked - &previous.unlinked;
         newly_unlinked.into_iter().filter_map(|member| self.by_index(member)).for_each(|peer| peer.send_ping());
-        // Most nodes must agree that a member is slow, including those that send it no requests.
+        // A member counts as slow only if most nodes agree, including nodes that send it no requests. So if the
+        // peer's mark on a member has changed and now differs from this node's, record a dispute about that
+        // member.
         let changed = &current.marks.peers ^ &previous.marks.peers;
         let differing = &current.marks.peers ^ &self.own_marks.lock().peers;
         for disputed in changed.intersection(&differing).filter_map(|&member| self.by_index(member)) {
@@ -98,7 +103,8 @@ impl Peers {
             let peers = self.all();
             let current = self.current_standing(&peers);
             let has_changed = *own != current;
-            // This node itself may be cut off, which its idle streams would show only after many seconds.
+            // When the first link is lost, ping all peers. This node itself may be cut off, which its idle streams
+            // would show only after many seconds.
             if own.unlinked.is_empty() && !current.unlinked.is_empty() {
                 peers.iter().for_each(|peer| peer.send_ping());
             }
@@ -113,7 +119,8 @@ impl Peers {
 
     fn current_standing(&self, peers: &[Arc<Peer>]) -> proto::Standing {
         let is_lost = |peer: &Peer| !peer.has_stream() && !peer.is_connecting();
-        // Confirm another node's report without waiting for a reconnection, so that all nodes report a dead member at once.
+        // If a peer already reports a disconnected member as unlinked, report it too, without waiting for a
+        // reconnection. All nodes then report a dead member at once.
         let is_reported = |lost: &Peer| peers.iter().any(|peer| peer.reports_unlinked(lost.index));
         let unlinked = peers.iter().filter(|peer| !peer.is_connected() && (is_lost(peer) || is_reported(peer)));
         let Diagnosis { unfit, is_storage_down, .. } = self.diagnosis();
@@ -138,7 +145,8 @@ impl Peers {
         if hellos.iter().all(|hello| hello.supports_marks) {
             return standings.collect();
         }
-        // A node of an earlier release would choose other leaders than this one.
+        // Ignore all marks, because a peer's release does not support them. That peer would otherwise choose
+        // different leaders than this node.
         standings.map(|(member, standing)| (member, Standing { marks: Marks::default(), ..standing })).collect()
     }
 }

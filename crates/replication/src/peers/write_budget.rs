@@ -1,8 +1,8 @@
 //! Bounds the unfinished writes of one incoming stream.
 //!
-//! At the limit, the node stops reading the stream, which slows the sender down. A [dispensable](super::Diagnosis) node instead
-//! refuses the excess, so that it continues to receive reads and Pub/Sub messages. If every node did that, an overload would turn into
-//! hints on equally busy disks.
+//! At the limit, the node stops reading the stream, which slows the sender down. A [dispensable](super::Diagnosis)
+//! node instead refuses the excess writes, so that it continues to receive reads and Pub/Sub messages. Other nodes
+//! do not refuse writes, because an overload would then only turn into hints on equally busy disks.
 
 use super::Peers;
 use super::monitor::HUNG_AFTER;
@@ -12,7 +12,7 @@ use dynamo::fitness::SAMPLE_INTERVAL;
 use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// Each stream may fill this fraction of the commit queue.
+/// Each stream may fill the capacity of the commit queue divided by this.
 const QUEUE_SHARE: usize = 4;
 /// The approximate memory of a frame or a write, in addition to its data.
 const OVERHEAD_BYTES: usize = 512;

@@ -10,7 +10,8 @@ use dynamo::ranking::Penalty;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// How long a request waits even for a replica that has been demoted, because a second copy would preempt the first.
+/// Minimum time that a request waits for a replica, even if the replica has been demoted. A second copy of the
+/// request, sent to another replica, would preempt the first copy.
 const PATIENCE: Duration = Duration::from_millis(500);
 /// How long a replica may take to report the fault that has made a request fail.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -24,7 +25,7 @@ impl QuorumClient {
         slot: u16,
         request: impl Future<Output = T>,
     ) -> Option<T> {
-        // A replica that was already demoted is a last resort.
+        // If the replica was already demoted, it was chosen as a last resort, so do not give up on it.
         let was_demoted = self.is_demoted(replica, slot);
         let demoted = async {
             sleep(PATIENCE).await;
@@ -71,8 +72,9 @@ impl QuorumClient {
         up.count() > list.len() / 2
     }
 
-    /// Whether a replica is down or sicker than the first, and the slot can do without it. A replica that is only slow is not
-    /// demoted, because it finishes a request sooner than a second copy would.
+    /// Whether a replica is *demoted*: it is down or sicker than the slot's first replica, and the slot has a
+    /// majority without it. A replica that is only slow is not demoted, because waiting for it is faster than
+    /// sending a second copy of the request to another replica.
     fn is_demoted(&self, replica: MemberIndex, slot: u16) -> bool {
         self.ranks_below_first(replica, slot, |penalty| penalty.sickness)
     }

@@ -79,7 +79,8 @@ impl QuorumClient {
                 biased;
                 response = sent => response,
                 () = timed_out => Err(PeerError::Lost),
-                // Even replicas forward these, so they must not wait until the stream to a silent member is closed.
+                // Even a replica forwards its deletions, so a deletion must not wait until the stream to a silent
+                // member is closed.
                 () = peer.wait_until_suspected(), if is_counted() => Err(PeerError::Lost),
             };
             let is_uncertain = is_outcome_unknown(&response);
@@ -105,7 +106,8 @@ impl QuorumClient {
                 Ok(reply::Result::Failure(failure)) if failure.code == failure::Code::NotAReplica as i32 => {
                     return Err(AttemptError::Retry);
                 }
-                // The next replica might accept the write, but only because it has missed the collection.
+                // Do not try the next replica. It might accept the write, but only because it has missed that the
+                // key holds a collection.
                 Ok(reply::Result::Failure(failure)) if failure.code == failure::Code::WrongType as i32 => {
                     return Err(RequestError::WrongType.into());
                 }

@@ -3,7 +3,8 @@
 use futures::future::{FutureExt, join_all};
 use std::pin::Pin;
 
-/// Like [`join_all`], for futures that are usually ready. Those share one allocation, which stays in the CPU cache.
+/// Like [`join_all`], for futures that are usually ready. The futures that are ready at their first poll reuse one
+/// allocation, which stays in the CPU cache.
 pub(crate) async fn join_mostly_ready<F: Future>(futures: impl Iterator<Item = F>) -> Vec<F::Output> {
     let mut outputs = Vec::with_capacity(futures.size_hint().1.unwrap_or(0));
     let mut waiting = Vec::new();

@@ -63,7 +63,8 @@ impl QuorumClient {
         self.ring.load().ok_or(RequestError::NoRing)
     }
 
-    /// Runs `work` within the request timeout, which starts now. An `async fn` would have room for `work` twice.
+    /// Runs `work` within the request timeout, which starts now. This is not an `async fn`, because the future of
+    /// an `async fn` would reserve memory for `work` twice.
     pub fn with_timeout<T, E: From<RequestError>>(
         &self,
         work: impl Future<Output = Result<T, E>>,

@@ -146,8 +146,9 @@ impl Replication {
         self.machine.lock().future_timestamp()
     }
 
-    /// Returns the time of the last flush of the key's database, as of the moment at which the write had its quorum. The caller may ask
-    /// much later, and a flush in between has simply followed the write.
+    /// Returns the time of the last flush of the key's database, as of the moment at which the write reached its
+    /// quorum. The caller may ask much later. A flush since that moment is ignored, because it is simply ordered
+    /// after the write.
     pub(crate) fn flush_time(&self) -> Hlc {
         self.flush_time.get().copied().unwrap_or_else(|| self.quorum.replica.flushes.time_of(&self.key))
     }

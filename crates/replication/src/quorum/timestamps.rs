@@ -19,7 +19,8 @@ use tokio::time::Instant;
 /// Number of rejections after which a deletion's timestamp becomes final. For other writes, the number is one. A deletion gets more
 /// proposals, because with a final timestamp it may be superseded, and then cannot report whether the key existed.
 const DELETION_PROPOSALS_MAX: u8 = 32;
-/// A proposal that has arrived too late counts as this many, so that a deletion gets two such proposals.
+/// A proposal that is rejected for arriving too late counts as this many rejections. A deletion's timestamp
+/// therefore becomes final after two late proposals.
 const LATE_PROPOSAL_WEIGHT: u8 = DELETION_PROPOSALS_MAX / 2;
 /// The value of `proposals_left` for a timestamp that was chosen elsewhere: by the forwarding node, or for the whole command.
 const NO_PROPOSALS: u8 = 0;
@@ -175,8 +176,9 @@ impl Single {
         Self { mode, chosen_at: Instant::now(), proposals_left, is_in_flight: false, may_be_applied: false }
     }
 
-    /// Whether no replica has checked the timestamp, and it lags a peer's clock by more than its age explains. The current time of
-    /// the local clock says nothing about that, because any message since then may have advanced it.
+    /// Whether the timestamp may be too early. That is the case if no replica is known to have checked it, and it
+    /// lags a peer's clock by more than its age explains. Comparing the current time of the local clock would not
+    /// work, because any message since the timestamp was chosen may have advanced that clock.
     fn may_be_too_early(&self, peer_clock: Hlc) -> bool {
         let TimestampMode::Proposed(timestamp) = self.mode else { return false };
         let age_ms = self.chosen_at.elapsed().as_millis() as u64;
