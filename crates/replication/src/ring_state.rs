@@ -48,7 +48,8 @@ pub fn starts_in(run: u64) -> u64 {
     run >> 32
 }
 
-/// Counts a start, and returns the ID of the new run. Its random part differs even if the volume was rolled back.
+/// Increments the stored number of starts, and returns the ID of the new run. The ID consists of that number and a
+/// random part, so it differs from earlier IDs even if the volume was rolled back.
 ///
 /// Earlier runs count only if one of them has stored a ring. Otherwise they have served nothing that other nodes could have missed.
 fn start_run(engine: &dyn Engine) -> Result<u64, EngineError> {
@@ -317,7 +318,8 @@ impl RingState {
         self.with_current(|installed| installed.me).flatten().map_or(u64::MAX, |me| me.0.into())
     }
 
-    /// Whether this node is a new replica of the token that does not serve it yet. The old replicas log the data that it copies.
+    /// Whether this node is a new replica of the token that does not serve it yet. Such a node omits the data that
+    /// it copies from its key log, because the old replicas log that data.
     pub(crate) fn is_filling(&self, token: Token) -> bool {
         let serves =
             self.with_current(|installed| installed.me.is_some_and(|me| installed.placement(token).serves(me)));

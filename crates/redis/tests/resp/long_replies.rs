@@ -1,4 +1,5 @@
-//! The limit on replies counts their size, however many elements they have, and whatever else is stored beside those.
+//! The limit on replies applies to the size of a reply. It does not depend on the number of elements in the reply,
+//! nor on other data that is stored beside those elements.
 
 use crate::memory::MemoryStore;
 use crate::server::{open_connection, serve};

@@ -94,7 +94,7 @@ async fn dependent_writes_of_a_client_that_gives_up_wait_only_once() {
     let replies = tokio::time::timeout(Duration::from_secs(30), send_and_close(leaving, &requests));
     let (replies, _) = tokio::join!(replies, async {
         until_a_request_waits(&server).await;
-        // These get all permits after the client's first turn, and never release them.
+        // These requests get all permits after the client's first turn, and never release them.
         (occupy(&server, LIMIT), occupying.await)
     });
     assert_eq!(replies.unwrap(), "+OK\r\n:1\r\n".repeat(3));
@@ -114,7 +114,7 @@ async fn new_connection_that_gives_up_executes_nothing_and_a_patient_one_is_admi
 async fn connection_that_has_given_up_is_refused_even_if_the_overload_has_just_ended() {
     let server = limited_server().await;
     let occupying = occupy(&server, 2 * LIMIT);
-    // These are more than the server holds, so that some wait in the kernel.
+    // Open more connections than the server holds, so that some wait in the kernel.
     let mut backlog: Vec<_> = (0..40).map(|_| send_without_waiting(&server, &sets(3))).collect();
     while server.front_metrics.rejected_connections.load(SeqCst) == 0 {
         sleep(Duration::from_millis(10)).await;

@@ -1,4 +1,5 @@
-//! What a script may rely on: its reruns repeat it, and it leaves nothing behind for the next script.
+//! What a script may rely on: each rerun behaves like the first run, and no state is left behind for the next
+//! script.
 
 use crate::transcript::Client;
 use std::collections::HashSet;

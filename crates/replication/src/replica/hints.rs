@@ -1,8 +1,8 @@
 //! Storage for hinted handoff: objects stored on behalf of unreachable members (Dynamo §4.6).
 //!
-//! The member for which a hint is stored is its *target*. A hint's key consists of that UUID, the token of the object's key, and the
-//! object's key. A new object for the same key is merged into the existing hint, so there is at most one hint per target and key.
-//! Delivering a hint twice is harmless.
+//! The member for which a hint is stored is its *target*. A hint's key consists of the target's incarnation (a
+//! UUID), the token of the object's key, and the object's key. A new object for the same key is merged into the
+//! existing hint, so there is at most one hint per target and key. Delivering a hint twice is harmless.
 //!
 //! A hint is *optional* if its write reaches a quorum without it. Anti-entropy repairs the target without such a hint, only later.
 //! Optional hints may use half of the limit, which leaves the other half for the writes that depend on hints after a second failure.
@@ -180,8 +180,9 @@ impl Hints {
         Ok(self.table.read(&hint_key(target, token, key))?.map(|hashed| hashed.value))
     }
 
-    /// Returns the merged hints of a key for all members, or empty bytes if there is none. The member for which this node stores a
-    /// write depends on the order in which the write's coordinator has noticed failures.
+    /// Returns the merged hints of a key for all members, or empty bytes if there is none. All members are
+    /// included because a write may be stored under any of them. Which one depends on the order in which the
+    /// write's coordinator has noticed failures.
     ///
     /// # Errors
     /// Fails if a hint cannot be read.

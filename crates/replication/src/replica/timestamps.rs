@@ -70,7 +70,8 @@ impl Timestamper {
         is_backdated.then(|| started.minus_ms(self.write_lifetime_ms).max(self.flushes.time_of(key).next()))
     }
 
-    /// Estimates when an object was last written. The timestamp of a transaction's result is usually backdated as far as possible.
+    /// Estimates when an object was last written. For a transaction's result, assumes that its timestamp was
+    /// backdated as far as possible, which is the usual case.
     #[must_use]
     pub fn modified_at(&self, object: &Object) -> Option<Hlc> {
         let is_backdated = object.is_transactional() && self.uses_single_timestamp();
@@ -194,8 +195,10 @@ impl Timestamper {
         match mode.decide(clock, wall_ms, stored, self.write_lifetime_ms) {
             Verdict::Store(timestamp) => Ok(Some(timestamp)),
             Verdict::Superseded => {
-                // Only a concurrent write supersedes this one. A value that is ahead of the clock may be much older, because clocks
-                // were set back since. The clock of a transaction has stopped at its start.
+                // Only a concurrent write may supersede this one. A stored value that is ahead of the clock may
+                // not be concurrent: it may be much older, if clocks were set back after it was written. Reject
+                // the timestamp in that case. A transaction gets a larger tolerance, because its clock has stopped
+                // at its start.
                 let tolerance_ms = if wall_ms == 0 { self.write_lifetime_ms } else { SKEW_TOLERANCE_MS };
                 let latest = clock.now(wall_ms).max(mode.timestamp().unwrap_or_default()).plus_ms(tolerance_ms);
                 if stored.replaced > latest {

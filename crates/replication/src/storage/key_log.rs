@@ -199,7 +199,8 @@ impl KeyLog {
             state.end += 1;
             state.version += 1;
         } else if state.end != state.durable_end.position {
-            // A commit has failed. Only the header can keep its positions from being reused after a crash.
+            // A commit has failed, so the log has positions without records. Store the header, because nothing
+            // else keeps these positions from being reused after a crash.
             state.version += 1;
         }
         if !state.has_own_run && state.end != state.durable_end.position {
@@ -259,7 +260,8 @@ impl State {
 
     fn start_run(&mut self) {
         if self.runs.len() >= RUNS_MAX {
-            // The archiver's mark is in one of the first runs, or in one of the last.
+            // Forget a run in the middle, because the archiver's mark is in one of the first runs or in one of the
+            // last.
             self.runs.remove(RUNS_MAX / 2);
         }
         self.runs.push(KeyLogMark { run: rand::random(), position: self.end });

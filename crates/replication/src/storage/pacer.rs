@@ -1,4 +1,5 @@
-//! Lets copying, repair and the deletion of leftovers yield to clients. Each step of that work is timed, and is paid for with a pause.
+//! Lets copying, repair and the deletion of leftovers yield to clients. Each step of that work is timed. While the
+//! work yields, each step is *charged*: it is followed by a pause in proportion to its duration.
 
 use super::reader::{Reader, Work};
 use annulus_engine::Engine;
@@ -9,10 +10,12 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep_until};
 
-/// The timed steps get one part in this many of the runtime's threads. Their messages and commits cost about twice as much, so
-/// background work keeps about a fifth of a saturated node.
+/// The timed steps may use the time of the runtime's threads divided by this. Their messages and commits are not
+/// timed, and cost about twice as much as the steps. In total, background work therefore gets about a fifth of a
+/// saturated node.
 const TIME_DIVISOR: u32 = 15;
-/// A step can take arbitrarily long if the process is paused or the disk stalls.
+/// Maximum length of a pause. The limit is needed because a step can take arbitrarily long if the process is
+/// paused or the disk stalls.
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 
 /// The pace of a node's background work.
@@ -24,7 +27,8 @@ pub(crate) struct Pacer {
 }
 
 impl Pacer {
-    /// Work yields only if this node itself is busy. Otherwise it just sends fewer requests to its saturated peers.
+    /// Records the node's load. Background work yields only if the node is under pressure and is also busy itself.
+    /// A node that is under pressure but not busy just sends fewer requests to its saturated peers.
     pub(crate) fn set_load(&self, is_under_pressure: bool, is_busy: bool) {
         self.is_under_pressure.store(is_under_pressure, Relaxed);
         let mut resume_at = self.resume_at.lock();
@@ -41,7 +45,7 @@ impl Pacer {
         self.resume_at.lock().is_some()
     }
 
-    /// Waits until the steps so far are paid for.
+    /// Waits until the pauses for all steps so far have passed.
     pub(crate) async fn ready(&self) {
         let resume_at = *self.resume_at.lock();
         if let Some(resume_at) = resume_at.filter(|&at| at > Instant::now()) {

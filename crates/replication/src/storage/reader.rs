@@ -41,7 +41,8 @@ pub enum Work {
     Scan,
     /// Programs with scripts that compute for too long to run on a runtime thread.
     LongScript,
-    /// Other such programs, whose time depends only on their data. Most take far less than a script may.
+    /// Programs without scripts that compute for too long to run on a runtime thread. Their time depends only on
+    /// their data, and most take far less time than a script may.
     LongCommands,
 }
 
@@ -166,7 +167,8 @@ impl Reader {
     }
 
     fn measure<T>(&self, read: impl FnOnce() -> T) -> T {
-        // On a busy CPU, a slow read has usually been preempted. Prefetching would only add to the load.
+        // If the disk is suspect, check whether the thread really blocks during the read. On a busy CPU, a slow
+        // read has usually just been preempted, and prefetching would only add to the load.
         let is_suspect =
             self.0.pools.is_some() && (self.0.score.load(Relaxed) > 0 || self.0.has_stalled.load(Relaxed));
         let waits_before = is_suspect.then(thread_waits).flatten();

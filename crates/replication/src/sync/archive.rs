@@ -28,7 +28,8 @@ impl Snapshots {
     /// Fails if the request is for another node, the log is disabled, or the disk fails.
     pub async fn poll_key_log(&self, request: &PollKeyLogRequest) -> Result<PollKeyLogReply, Status> {
         ring_for_request(&self.ring, &request.cluster, &request.incarnation, request.epoch).await?;
-        // A node with a stalled disk must not respond, because it would prolong the pause of the cut.
+        // Wait for the disk, so that a node with a stalled disk does not respond. Such a node would prolong the
+        // pause in which the archiver takes its snapshots.
         self.replica.committer().barrier().await.map_err(ReplicaError::from)?;
         let log = self.replica.committer().key_log();
         let writers = log.trim(request.archived_position, request.archived_epoch, request.is_drained);

@@ -153,9 +153,11 @@ impl Export {
         Ok(PageReply { packed, checksum, more, epoch: self.snapshot.installed.view.epoch() })
     }
 
-    /// Whether an object was written after its database's last `FLUSHDB` or `FLUSHALL`, if any. Flushed objects may still be
-    /// stored, but must not be exported. An object that has no readable timestamp is exported. The reader removes the flushed values
-    /// of the other objects, because this node may have missed a flush.
+    /// Whether an object was written after its database's last `FLUSHDB` or `FLUSHALL`, if any. Flushed objects
+    /// may still be stored, but must not be exported. An object that has no readable timestamp is exported.
+    ///
+    /// The reader still removes flushed values from the objects that it receives, because this node may have
+    /// missed a flush.
     fn survives_flush(&self, key: &[u8], object: &[u8]) -> bool {
         let flushed_until = flush_time(&self.snapshot.flushed_until, Database::of_key(key));
         let newest = || Object::decode(Bytes::copy_from_slice(object)).ok()?.max_timestamp();

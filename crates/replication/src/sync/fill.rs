@@ -29,7 +29,8 @@ const GROUP_PARTITIONS_MAX: usize = 16;
 /// Maximum number of groups that are pulled concurrently.
 const GROUPS_MAX: usize = 8;
 const GROUPS_MAX_UNDER_PRESSURE: usize = 1;
-/// The rate that a node under pressure reports until it has measured one. Otherwise its first wave would be sized for the rate limit.
+/// The copy rate that a node under pressure reports until it has measured one. Without a reported rate, the
+/// operator would size the node's first wave of moves for the full rate limit.
 const SLOW_START_BYTES_PER_SECOND: u64 = 256 << 10;
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// After this long without progress, the status reports that copying has stalled, and names the source.
@@ -77,9 +78,11 @@ pub struct CopyProgress {
     pub synced: BTreeSet<Move>,
     /// Number of partitions that are being copied or are queued.
     pub copying: usize,
-    /// Those that have received nothing new since an attempt failed.
+    /// The partitions that have received nothing new since an attempt failed.
     pub stalled: Vec<u32>,
-    /// The rate at which partitions were last synced in this rebalance, or else a guess or zero. It includes data that this node already had.
+    /// The rate at which partitions were last synced in this rebalance. It includes data that this node already
+    /// had. Until a rate has been measured, it is `SLOW_START_BYTES_PER_SECOND` under pressure, and otherwise
+    /// zero.
     pub synced_bytes_per_second: u64,
     /// Bytes and items received in the latest rebalance.
     pub moved: Moved,

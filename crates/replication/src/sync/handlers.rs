@@ -120,7 +120,8 @@ pub async fn serve_pull(puller: &Puller, request: PullRequest) -> Result<PullRep
         (true, _) if packed.is_empty() => {
             return Err(Status::out_of_range("an object is too large for this version; upgrade the node"));
         }
-        // The pull must not complete. The sender merges the other items, and then fails because the cursor does not advance.
+        // An object was omitted as too large, so the pull must not complete. Return the cursor unchanged. The
+        // sender merges the other items, and then fails because the cursor has not advanced.
         (true, _) => cursor.max(storage_key(Token(0), &[])),
         (false, true) => page.last_key.into(),
         (false, false) => Bytes::new(),

@@ -34,12 +34,14 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 /// Maximum number of partitions that are being confirmed concurrently.
 const CONFIRMATIONS_MAX: usize = 16;
-/// A node under pressure confirms one partition at a time, unless one takes longer than this, as with a replica whose disk hangs.
+/// A node under pressure confirms one partition at a time. If a confirmation takes longer than this, for example
+/// because a replica's disk hangs, the next one starts anyway.
 const TURN_MAX: Duration = Duration::from_secs(5);
 /// Maximum number of spans that are being deleted concurrently.
 const DELETIONS_MAX: usize = 4;
-/// A span has about as much data as the rate limit allows per second, but a partition has at most this many. A replica of version 0.8.0
-/// pulls the stale values of the whole partition for each of them.
+/// Maximum number of spans in a partition. Below this limit, a span has about as much data as the rate limit
+/// allows per second. The limit is needed because a replica of version 0.8.0 pulls the stale values of the whole
+/// partition for each span.
 const SPANS_MAX: u64 = 16;
 /// How long a leaving node waits for each further replica once it has enough confirmations. Anti-entropy repairs a slower one.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -53,15 +55,15 @@ pub struct Handover {
     /// Used for its handles to the ring, the peers and the local replica store.
     puller: Arc<Puller>,
     confirmations: Semaphore,
-    /// Partitions wait here, so that each sees the load of the time at which it starts.
+    /// Partitions wait here for their turn. Each checks the node's load only when its confirmation starts.
     confirmation_queue: tokio::sync::Mutex<()>,
     deletions: Semaphore,
     /// If this node is leaving, the leaf up to which each partition is confirmed.
     confirmed: Mutex<BTreeMap<Terms, usize>>,
 }
 
-/// The circumstances under which a partition is handed over. A confirmation is valid until they change. Until its lists change, the
-/// partition receives no writes here.
+/// The conditions under which a partition is handed over. A confirmation stays valid until these conditions
+/// change, because this node receives no writes for the partition until its preference lists change.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Terms {
     partition_count: u32,

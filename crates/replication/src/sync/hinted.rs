@@ -2,9 +2,13 @@
 //! away from the target, the hint goes to the partition's current replicas instead. The members to which a hint goes are its
 //! *receivers*.
 //!
-//! A full receiver may get space only when volumes are replaced, and a volume with hints must not be replaced. So once a receiver has
-//! refused a hint, all hints for that target are delivered to a quorum of the replicas instead. Anti-entropy repairs the others. The
-//! operator relies on this: it does not wait for hints for a full node before it replaces a volume that may have the other copy.
+//! A receiver with a full disk may get space only when volumes are replaced, but a volume with hints must not be
+//! replaced. Hints therefore cannot wait for such a receiver. Once a full receiver has refused a hint, all hints
+//! for that target are delivered to a quorum of the replicas instead, and anti-entropy repairs the remaining
+//! replicas.
+//!
+//! The operator relies on this. It may replace a volume that has the other copy of a write, without waiting until
+//! the hints for a full node are delivered.
 //!
 //! A *pass* is one scan of all hints for one target.
 
@@ -197,8 +201,9 @@ impl HintedHandoff {
                 }
             }
         }
-        // If quorums need every replica, nodes hand off their data before they lose their volumes. An earlier refusal then does not
-        // matter, and waiting for a failed replica would block its replacement.
+        // After an earlier refusal, the hint must normally reach a quorum too. The exception is a ring whose
+        // quorums need every replica. There, nodes hand off their data before they lose their volumes, so an
+        // earlier refusal does not matter. Waiting for a failed replica would also block its replacement.
         let may_rebuild = installed.view.ring().quorums.tolerated_failures() > 0;
         if is_complete && (stored != receivers || (may_rebuild && self.refused.lock().contains(&target))) {
             is_complete = self.deliver_to_quorum(installed, target, hint, &mut stored).await;
@@ -224,7 +229,8 @@ impl HintedHandoff {
                     >= write_quorum.max(list.len() / 2 + 1)
             })
         };
-        // Use reserves last, and that of the target last of all: the other replicas probably have the object.
+        // First try all replicas without using their reserves of disk space. Try the target's reserve last,
+        // because the other replicas probably have the object already.
         let mut replicas = placement.replicas();
         replicas.sort_by_key(|&replica| ring.member(replica).is_some_and(|member| member.incarnation == target));
         for reserve in [DiskReserve::Keep, DiskReserve::Use] {

@@ -26,7 +26,8 @@ const PAGE_ITEMS_MAX: u32 = 16 << 10;
 const SKIPPED_ITEMS_MAX: usize = 4096;
 /// Maximum total size of their objects.
 const SKIPPED_BYTES_MAX: usize = 4 << 20;
-/// A page ends once this many bytes of contents have been omitted, because they had to be read all the same.
+/// A page ends once this many bytes of contents have been omitted. Omitted contents are not sent, but they still
+/// have to be read.
 const OMITTED_BYTES_MAX: usize = 16 << 20;
 /// Smaller objects are not worth decoding in order to omit their contents.
 const WHOLE_OBJECT_BYTES_MAX: usize = 256;
@@ -131,7 +132,8 @@ pub(crate) async fn read_page(
 
 /// Passes the selected items to `add`, until it returns that the page is full. Returns whether the range may have more of them.
 ///
-/// A page that has skipped too many items ends with an item that is not selected, because its last item is the cursor.
+/// If too many items have been skipped, the page ends with an item that is not selected. The last item of a page
+/// is the cursor, so the next page then starts after the skipped items.
 fn fill_page(
     engine: &dyn Engine,
     range: &ScanRange,

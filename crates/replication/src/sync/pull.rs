@@ -34,7 +34,8 @@ use uuid::Uuid;
 
 /// Timeout for a call to a peer, which may have to wait for a newer ring, for its disk and for its rate limit.
 pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(10);
-/// The reply to a request for a page that the rate limit would delay beyond that timeout. The request should be repeated.
+/// The status code for a request whose page the rate limit would delay beyond `CALL_TIMEOUT`. The requester should
+/// repeat the request.
 pub(super) const THROTTLED: tonic::Code = tonic::Code::Aborted;
 /// A peer counts as [catching up](Puller::is_catching_up) for this long after it has fetched a page that was not its last.
 const FETCH_GAP_MAX: Duration = Duration::from_secs(1);
@@ -43,7 +44,8 @@ const FETCH_GAP_MAX: Duration = Duration::from_secs(1);
 const PAGES_IN_FLIGHT_MAX: usize = 16;
 /// Number of parts that a differing span is split into.
 const FANOUT: usize = 16;
-/// The same for the first comparison in a rebalance. With the default number of partitions, it reaches the leaves.
+/// Number of parts that a span is split into for the first comparison in a rebalance. With the default number of
+/// partitions, each part is a single leaf.
 const REBALANCING_FANOUT: usize = 64;
 /// Maximum number of spans that one call compares.
 const SPANS_MAX: usize = 4096;
@@ -54,7 +56,8 @@ const LEAVES_PER_COMPARISON: usize = 256;
 const RANGES_MAX: usize = 1024;
 /// A `PullRequest` is sent once its hashes of local items reach this total size.
 const HASHES_BYTES_MAX: usize = 1 << 20;
-/// It is also sent after this long, because only requests show the peer that a slow pull is making progress.
+/// A `PullRequest` is also sent after this long, because only requests show the peer that a slow pull is making
+/// progress.
 const HASHING_TIME_MAX: Duration = Duration::from_secs(10);
 /// Number of objects that are merged before yielding to client requests.
 const ITEMS_PER_YIELD: usize = 64;

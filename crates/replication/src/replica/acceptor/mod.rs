@@ -152,7 +152,8 @@ impl Acceptor {
                     self.apply(slot, previous_batch, previous_writes).await?;
                 }
                 if !self.apply_patches(&mut proposal.items)? {
-                    // The base is also missing if the slot has moved away, which the leader must learn.
+                    // A patch does not fit the local copy. One possible cause is that the slot has moved away from
+                    // this node. Check for that first, because the leader must learn of it.
                     self.data.admit(slot_token(slot), placement_epoch)?;
                     return Ok((Answer::CopiesDiffer, None));
                 }
@@ -177,7 +178,8 @@ impl Acceptor {
         Invariant::IntentHasOtherHome
             .require(proposal.condition.is_none_or(|condition| condition.home != slot))?;
         let bytes: usize = proposal.items.iter().chain(&proposal.previous_writes).map(bytes_of).sum();
-        // A batch without writes counts as empty despite its receipts, so that a full disk does not prevent a takeover.
+        // A batch without writes counts as empty, even if it has receipts. Otherwise a full disk would keep a new
+        // leader from taking over the slot.
         let bytes = if bytes == 0 { 0 } else { bytes + proposal.receipts.len() };
         // The purpose determines whether the write is allowed while the disk is full.
         let purpose = self.purpose_of_proposal(&proposal)?;

@@ -17,7 +17,8 @@ impl Acceptor {
         for (slot, changed) in idle {
             self.prefetch_record(slot).await;
             let drop_replies = |record: &mut Record| {
-                // A newer batch has either small receipts, or has put the slot on the list again.
+                // A newer batch may have arrived meanwhile, and its replies must stay. Such a batch either has
+                // small receipts, or has added the slot to `large_receipts` again.
                 if record.receipts_bytes() > IDLE_RECEIPTS_BYTES_MAX && !large.lock().contains_key(&slot) {
                     record.drop_replies();
                 }

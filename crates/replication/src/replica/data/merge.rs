@@ -122,7 +122,8 @@ impl ObjectStore {
             };
             // Schedule garbage collection if a flush hides the object.
             self.flushes.mark_if_hidden(token.slot(), key, object.max_timestamp());
-            // Transactions write pages, so this page comes from a repair. Its collection may have been deleted long ago.
+            // Pages are normally written by transactions, so a page that is merged here comes from a repair. Its
+            // collection may have been deleted long ago, so schedule a scan for unused pages.
             if is_page(key) && object.visible_ignoring_expiry().is_some() {
                 let due_ms = self.clock.now_ms() + REPAIRED_PAGE_SCAN_DELAY_MS;
                 self.summary.counters.schedule_scan(token.slot().into(), due_ms);

@@ -54,7 +54,8 @@ impl ObjectStore {
         let mut range = Some(ScanRange::everything());
         let mut is_complete = true;
         while let Some(rest) = &range {
-            // The reserve of a full disk is needed for deletions, so only garbage is indexed then.
+            // On a full disk, index only the objects that are already garbage, because the disk's reserve is
+            // needed for deletions.
             let is_full = space == Keyspace::Data && !self.table.committer.has_disk_space();
             is_complete &= !is_full;
             match self

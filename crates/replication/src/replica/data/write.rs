@@ -104,7 +104,8 @@ impl ObjectStore {
         self.actors.new_transaction_actor()
     }
 
-    /// Returns the part of a client's context that its write still has to apply. Fails if the write would leave a collection.
+    /// Returns the part of a client's context that its write still has to apply. Fails if the key holds a
+    /// collection that the context does not replace.
     fn context_for_put(&self, key: &[u8], before: &Object, context: &Context) -> Result<Context, ReplicaError> {
         let now_ms = self.clock.now_ms();
         if before.is_collection(now_ms) {
@@ -177,8 +178,8 @@ impl ObjectStore {
         SiblingLimits { count_max: self.siblings_max, bytes_max: SIBLINGS_BYTES_MAX }
     }
 
-    /// If an object is at the limits for siblings, returns it without those that are flushed or obsolete. Below the limits they stay, so
-    /// that one node with a wrong clock does not destroy values.
+    /// If an object has reached the limits for siblings, returns it without its flushed and obsolete siblings.
+    /// Below the limits, these siblings are kept, so that one node with a wrong clock does not destroy values.
     fn make_room(&self, key: &[u8], object: &Object, added: &Payload, now_ms: u64) -> Option<Object> {
         let trim = || self.flushes.without_flushed(key, object.clone()).with_room_for(added, now_ms);
         self.sibling_limits().are_reached(object, added).then(trim)

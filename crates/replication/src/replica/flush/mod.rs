@@ -86,8 +86,9 @@ impl Flushes {
         }
     }
 
-    /// Rewinds the logical clock after the wall clock has been confirmed, but never to before a flush, which would hide new writes.
-    /// `may_have_written` is false if all writes so far have waited for that confirmation.
+    /// Rewinds the logical clock after the wall clock has been confirmed. The clock never goes back to before a
+    /// flush, because that flush would then hide new writes. `may_have_written` is false if all writes so far have
+    /// waited for the confirmation.
     pub(crate) fn rewind_logical_clock(&self, may_have_written: bool) {
         let _guard = self.submit_lock.lock();
         self.clock.rewind(Hlc(self.times().into_iter().max().unwrap_or(0)), may_have_written);
@@ -100,7 +101,8 @@ impl Flushes {
 
     /// Returns whether a flush hides an object whose last write has the timestamp `newest`.
     pub(super) fn hides(&self, key: &[u8], newest: Hlc) -> bool {
-        // Both times are zero for the claim of a missing key in a database that has never been flushed.
+        // A flush time of zero means that the database has never been flushed, and hides nothing. This needs its
+        // own check, because `newest` is also zero for the claim of a missing key.
         let flush_time = self.time_of(key);
         flush_time > Hlc::default() && newest <= flush_time
     }

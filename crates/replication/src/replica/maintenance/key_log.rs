@@ -55,7 +55,8 @@ fn key_log_bytes_max(replica: &Replica, limits: &Limits) -> u64 {
 
 /// Removes some of the records in `start..end`, and returns the position from which records remain.
 async fn remove_records(replica: &Replica, start: u64, end: u64) -> Result<u64, ReplicaError> {
-    // A restart also discards the record of a commit that is in progress.
+    // Wait for the commits in progress, so that the scan finds their records. A restart of the log discards these
+    // records too.
     replica.committer().barrier().await?;
     let range = KeyLog::records(start..end);
     let page = replica.reader().scan(Keyspace::Meta, range, REMOVED_RECORDS_MAX, REMOVED_BYTES_MAX).await?;
@@ -63,7 +64,8 @@ async fn remove_records(replica: &Replica, start: u64, end: u64) -> Result<u64, 
     let next = last.map_or(end, |(key, record)| KeyLog::position_after(key, record));
     let mut keys: Vec<_> = page.items.into_iter().map(|(key, _)| key).collect();
     if keys.is_empty() {
-        // The log's header is stored only together with another change.
+        // Submit a removal even though there is no record, because the log's header is stored only together with
+        // another change.
         keys.push(KeyLog::record_key(start));
     }
     let removals = keys.into_iter().map(|key| Mutation::Remove { space: Keyspace::Meta, key });

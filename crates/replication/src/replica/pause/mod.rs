@@ -1,8 +1,10 @@
 //! Short pauses of cross-slot transactions. A backup pauses these transactions while it takes a snapshot on each node, so that the
 //! snapshots are consistent with each other. See `sync/snapshot.rs`.
 //!
-//! Transactions on one slot continue, so a late snapshot may have some that the other snapshots lack. It must have them completely, and
-//! with their predecessors. While its snapshot is *due*, a node therefore defers repairs, and batches that would skip other batches.
+//! Transactions on a single slot continue during a pause, so a late snapshot may contain transactions that the
+//! other snapshots lack. It must contain each of them completely, and together with its predecessors. A node's
+//! snapshot is *due* while other nodes may have taken theirs, but this node has not. During that time, the node
+//! defers repairs, and also defers batches that would skip other batches.
 
 mod capture;
 
@@ -106,8 +108,8 @@ impl Pauses {
         self.0.lock().values().any(|pause| pause.is_snapshot_due && pause.until > Instant::now())
     }
 
-    /// Waits while a snapshot is due and `condition` holds. Later pauses do not matter, because their cuts include every transaction
-    /// that is decided by now.
+    /// Waits while a snapshot is due and `condition` holds. Pauses that start later do not matter, because their
+    /// snapshots include every transaction that is decided by now.
     pub(in crate::replica) async fn defer_while(&self, condition: impl Fn() -> bool) {
         let mut since = None;
         while self.is_snapshot_due() && since.get_or_insert_with(Instant::now).elapsed() < PAUSE_MAX && condition()

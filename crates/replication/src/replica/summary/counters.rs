@@ -160,7 +160,8 @@ impl ObjectStats {
         let page = is_page(key).then(|| PageKey::from_stored(&Bytes::copy_from_slice(key))).flatten();
         let written = object.max_timestamp().unwrap_or_default();
         let due_from_ms = match page.filter(|_| live > 0) {
-            // If one transaction creates and deletes a collection, no stored key ever refers to its pages.
+            // Schedule a check for each new collection. If one transaction creates and deletes a collection, no
+            // stored key ever refers to its pages, so no change of a key would reveal that they are garbage.
             Some(page) if page.number == 0 => Some(written.millis().saturating_add(NEW_COLLECTION_CHECK_MS)),
             Some(page) => page.is_free_list().then_some(DUE_NOW_MS),
             None => object.first_field_expiry_ms().or_else(|| transfer_due_at_ms(key, object)),

@@ -74,8 +74,8 @@ impl Position {
         if has_value {
             return Self { section: Section::Expiring, at_ms: dead_from_ms };
         }
-        // A shrunk key is indexed by the time of its death. By the time of its last write, every eviction would make the followers
-        // go far back.
+        // A shrunk key is indexed by the time at which it expired or was evicted. If it were indexed by the time
+        // of its last write, every eviction would make the followers go far back in the index.
         let tombstones =
             object.siblings().map(|(_, value)| value).filter(|value| value.payload == Payload::Tombstone);
         let written_ms = object.max_timestamp().map_or(0, Hlc::millis);

@@ -47,7 +47,8 @@ impl Digests {
     }
 
     fn insert(&mut self, key: &[u8], digest: Digest) {
-        // Most entries are removed with their objects. Those of objects that stay accumulate until all are dropped here.
+        // Most entries are removed together with their objects. The entries of objects that are kept accumulate,
+        // so drop all entries once the limit is reached.
         if self.bytes + entry_bytes(key) > self.bytes_max {
             self.by_key = HashMap::default();
             self.bytes = 0;

@@ -26,7 +26,8 @@ use std::sync::Arc;
 
 const ENTRY_BYTES_MAX: usize = 27;
 const DATABASE_MASK: u8 = 0x3f;
-/// Version 0.6.0 writes a redundant count of -1, 0 or 1 in place of `page_database`. With this offset, it is read as database 0.
+/// Version 0.6.0 writes a redundant count of -1, 0 or 1 in place of `page_database`. This offset makes all three
+/// values decode as database 0.
 const PAGE_DATABASE_OFFSET: i64 = 1;
 const HAS_DUE: u8 = 0x40;
 const IS_HIDDEN: u8 = 0x80;

@@ -14,9 +14,11 @@ use std::sync::atomic::Ordering::SeqCst;
 /// The latest timestamps that were ahead of the wall clock, in Unix milliseconds. Zero if there has been none.
 pub(super) struct FutureTimestamps {
     near_ms: AtomicU64,
-    /// Those beyond the drift limit. If they counted as near, every concurrent write would be reported until their time has come.
+    /// The latest timestamp that was ahead by more than the drift limit. If `near_ms` included it, every
+    /// concurrent write would be reported until the wall clock reached that timestamp.
     distant_ms: AtomicU64,
-    /// How long after its time a timestamp still matters, because writes with earlier ones may be in flight.
+    /// How long a timestamp still matters after the wall clock has reached it. Until then, writes with earlier
+    /// timestamps may be in flight.
     lifetime_ms: u64,
 }
 
@@ -35,7 +37,7 @@ impl FutureTimestamps {
         latest_ms.fetch_max(timestamp.millis(), SeqCst);
     }
 
-    /// Forgets the timestamps that were near to a wall clock that has since been set back.
+    /// Forgets the timestamps that were within the drift limit. Call it when the wall clock has been set back.
     pub(super) fn clear(&self) {
         self.near_ms.store(0, SeqCst);
     }

@@ -109,8 +109,9 @@ impl NodeClock {
         self.future_timestamps.filter(|| self.now_ms())
     }
 
-    /// Sets the logical clock back if it is beyond the drift limit, as a restart would, but not to before `floor`. Otherwise, after a
-    /// correction of the wall clock, other nodes would ignore all new timestamps, and their tombstones would not be collected.
+    /// If the logical clock is ahead by more than the drift limit, sets it back as a restart would, but not to
+    /// before `floor`. This is needed after a correction of the wall clock. Without it, other nodes would ignore
+    /// all new timestamps from this node, and tombstones with those timestamps would not be collected.
     pub(super) fn rewind(&self, floor: Hlc, may_have_written: bool) {
         let wall_ms = self.now_ms();
         let mut clock = self.logical.lock();
@@ -125,7 +126,8 @@ impl NodeClock {
         }
     }
 
-    /// Returns the number of rewinds. Each ends all ballots, because an actor's counter in a new key starts at the write's timestamp.
+    /// Returns the number of rewinds. After a rewind, this node must start new ballots, which have new actors. An
+    /// actor's counter in a new key starts at the write's timestamp, so an actor's timestamps must never decrease.
     pub(crate) fn rewind_count(&self) -> u64 {
         self.rewinds.load(SeqCst)
     }
