@@ -56,7 +56,8 @@ pub(crate) const PROPOSAL_AGE_MAX_MS: u64 = 250;
 pub(crate) const BACKDATING_MS: u64 = PROPOSAL_AGE_MAX_MS + SKEW_TOLERANCE_MS;
 /// How long a deletion waits for the slot's lock before it becomes a transaction.
 pub(crate) const DELETION_LOCK_TIMEOUT: Duration = Duration::from_millis(200);
-/// The age at which the timestamp that the writes of one command share is replaced between two slots.
+/// The writes of one command may share a timestamp. If that timestamp is older than this when the command reaches
+/// its next slot, the command chooses a new one.
 pub(crate) const SHARED_TIMESTAMP_AGE_MAX: Duration = Duration::from_millis(500);
 /// Added to the request timeout to give the [lifetime](Lifetimes::write) of a plain write.
 const WRITE_LIFETIME_MARGIN: Duration = Duration::from_secs(1);
@@ -109,11 +110,12 @@ pub(crate) struct Lifetimes {
     /// How long after choosing the timestamp of a plain write a node may acknowledge it. This is shorter than `write`, because the
     /// timestamp may be backdated, and the clock of a transaction's leader may be ahead.
     pub(crate) acknowledgement: Duration,
-    /// How long a replica reports a timestamp that was ahead of its clock, counted from that timestamp. It is at least `write`, so that
-    /// no write loses to a value that nobody reports.
+    /// How long a replica reports a timestamp that was ahead of its clock, counted from that timestamp. The report
+    /// makes a coordinator repeat its write with a later timestamp. This time is at least `write`, so that no
+    /// write loses to a value whose timestamp the replicas have stopped reporting.
     pub(crate) future_timestamp: Duration,
-    /// How long after its start a plain write that a flush has hidden may be repeated. Clients may have read an older one before the
-    /// flush, so it must not take effect again.
+    /// A plain write that a flush has hidden is repeated only if it started less than this long ago. Clients may
+    /// have read the value of a slower write before the flush, so such a write must not take effect again.
     pub(crate) repetition_after_flush: Duration,
     /// How long a replica retains the reply of a transaction that its sender has not acknowledged. After that, a resent copy has an
     /// unknown outcome.

@@ -235,7 +235,8 @@ impl Transactions {
         let mut keys = BTreeSet::new();
         keys.extend(batch.keys().cloned());
         run.read(leader, locks, keys).await?;
-        // After a suspension, it is the connections for these reads that put the time in doubt.
+        // If this node was suspended, its clock may be wrong. A vote on the time starts only when the peers
+        // reconnect, which may be for the reads above. The clock is therefore checked after the reads.
         if wall.was_wrong(corrections).await {
             return Err(AttemptError::Retry.into());
         }
@@ -263,7 +264,8 @@ impl Transactions {
             run.replies.push(reply);
             let time_max = if locks.is_empty() { BATCH_TIME_MAX } else { LOCKED_TIME_MAX };
             if run.bytes > BATCH_BYTES_MAX || locks.len() > OTHER_SLOTS_MAX || started.elapsed() > time_max {
-                // A proposal would fail, and this node would have to preempt the new leader to learn that.
+                // If another leader has taken over meanwhile, stop here. A proposal would fail, and this node
+                // would have to preempt the new leader to learn the proposal's outcome.
                 if leader.is_preempted()? {
                     return Err(BallotError::Preempted);
                 }
@@ -318,9 +320,11 @@ impl Transactions {
         }
     }
 
-    /// Runs a program. Programs read the pages of large collections on demand. If such a read could block on the disk, the page is
-    /// skipped, and the program is rerun on a thread that may block. A long program is also rerun on another thread. Both fail
-    /// with the inner error if no thread is free by `latest_start`.
+    /// Runs a program, first on the runtime thread. The program is rerun on another thread if it takes too long,
+    /// or if it needs a page whose read could block on the disk. (Programs read the pages of large collections on
+    /// demand.)
+    ///
+    /// Returns the inner error if a rerun needs a thread, and none is free by `latest_start`.
     async fn run_program(
         &self,
         run: &mut Run,
@@ -335,7 +339,8 @@ impl Transactions {
         let mut current_snapshot = || {
             let write_context =
                 replica.timestamper.transaction_write_context(actor, &mut run.clock, run.newest_timestamp);
-            // A plain write may have replaced such a value before it expired, so read it again.
+            // A value may have expired during the wait. A plain write may have replaced that value before it
+            // expired, so the batch must read the key again.
             if write_context.now_ms > queued_ms && copies.has_plain_expiry_between(queued_ms, write_context.now_ms)
             {
                 return Err(BallotError::ValueExpired);

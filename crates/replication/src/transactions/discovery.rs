@@ -22,14 +22,15 @@ use tokio::time::Instant;
 
 /// How often the reruns of a program may access each of its keys, on average.
 const RERUNS_PER_KEY_MAX: usize = 32;
-/// A rerun for at least this many pages is free. A command reads a large collection in such batches, and a waiting run would repeat
-/// the command just as often.
+/// A rerun does not count against the budget if the program lacks only pages, and at least this many. A command
+/// reads a large collection in such batches of pages, and a waiting run would repeat the command just as often.
 const PAGE_BATCH_MIN: usize = 8;
-/// How often a program may need new keys after a waiting run has read all its keys. Its keys then depend on the time.
+/// Maximum number of times that a program may need new keys although a waiting run has just read all its keys.
+/// This happens if the program's choice of keys depends on the time.
 const DIVERGENCES_MAX: u32 = 64;
 /// A waiting run may read as many keys as are already known, but at least this many.
 const WAITING_KEYS_MIN: usize = 512;
-/// For that limit, a read in another slot counts as this many keys.
+/// For the limit on the keys of a waiting run, a read in another slot counts as this many keys.
 const KEYS_PER_ROUND_TRIP: usize = 8;
 
 /// Limits the work that the reruns of a program repeat to a multiple of its number of keys.
@@ -201,7 +202,9 @@ impl<'a> Discovery<'a> {
         Err(self.time_out(execution, reads_too_slow(self.transactions.quorum.limits.request_timeout)))
     }
 
-    /// Waiting ends earlier, to leave time for the last run, and for the transactions that have arrived just after this one.
+    /// Fails if the time for waiting runs is over. This deadline is earlier than the one for other reads. The
+    /// margin leaves time for the program's last run, and for the transactions that have arrived just after this
+    /// one.
     fn check_waiting_deadline(
         &self,
         execution: &Execution<'_, '_, '_>,
@@ -221,7 +224,8 @@ impl<'a> Discovery<'a> {
         self.time.earliest_deadline.max(request.deadline + extra_time)
     }
 
-    /// Fails a transaction with `error`, unless it has lost part of its time in the queue. A retry may then succeed.
+    /// Fails a transaction that has run out of time, normally with `error`. If the transaction has lost much of
+    /// its time in the queue, a retry may succeed, so the error says instead that the slot is busy.
     fn time_out(&self, execution: &Execution<'_, '_, '_>, error: RequestError) -> DiscoveryError {
         let was_queued = self.time.started.elapsed() < self.transactions.quorum.limits.request_timeout * 7 / 10;
         execution.give_up(if was_queued { slot_is_busy() } else { error })
@@ -255,7 +259,9 @@ impl Execution<'_, '_, '_> {
         self.run.read(self.leader, self.locks, keys.iter().cloned().collect()).await
     }
 
-    /// Ends a batch that has other transactions, because they would wait for this one and could not be withdrawn if they time out.
+    /// Ensures that the transaction is alone in its batch. If it is not, marks it to execute alone, and ends the
+    /// batch. The other transactions would otherwise wait for this one, and could not be withdrawn if they timed
+    /// out.
     fn require_own_batch(&self, request: &mut QueuedTransaction) -> Result<(), BallotError> {
         if self.batch_length == 1 {
             return Ok(());

@@ -94,7 +94,8 @@ pub(super) fn reply_without_executing(
     (is_late || caller.has_given_up() || request.reply_tx.is_closed()).then_some(Err(AttemptError::Retry))
 }
 
-/// Whether a transaction has executed in memory, but its sender has since reported an error. A sender that resends does not do that.
+/// Whether a transaction has executed in memory, but its sender has since given up and reported an error. This
+/// applies only to transactions without an ID, because a sender that can resend does not give up in this way.
 pub(super) fn is_abandoned((request, reply): (&QueuedTransaction, &Reply)) -> bool {
     let Delivery { id, caller, .. } = &request.transaction.delivery;
     id.is_none() && reply.is_ok() && caller.has_given_up()

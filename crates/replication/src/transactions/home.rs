@@ -101,8 +101,9 @@ impl<'a> Locks<'a> {
         self.age.home
     }
 
-    /// Returns the time at which the attempt is aborted, unless it has prepared all slots. A script discovers its slots again in
-    /// each attempt, so the time for those that earlier attempts have found counts from the start.
+    /// Returns the time at which the attempt is aborted, unless it has prepared all slots. Each other slot adds
+    /// time. A script discovers its slots again in each attempt, so the slots that earlier attempts have found add
+    /// their time from the start of this attempt.
     pub(super) fn deadline(&self) -> Instant {
         self.deadline + extra_timeout(self.len().max(self.expected_slots))
     }
@@ -275,7 +276,8 @@ impl<'a> Locks<'a> {
         }
     }
 
-    /// Passes on a participant's error, unless another replica takes over its slots.
+    /// Converts a participant's refusal to the reason why the batch is blocked. The reason normally includes the
+    /// participant's error. If another replica takes over the participant's slots, the batch retries instead.
     async fn refused_by(&self, member: MemberIndex, Refusal { slots, failure }: Refusal) -> Blocked {
         let slots: BTreeSet<u16> = slots.into_iter().filter_map(|slot| u16::try_from(slot).ok()).collect();
         let error = failure.map(error_from_failure);

@@ -72,7 +72,8 @@ pub(super) struct Leader<'a> {
 pub(super) struct Prepared(pub(super) Box<Proposer>);
 
 impl Leadership {
-    /// Returns the former leader, if it has just preempted this node, which is now the first replica.
+    /// Returns the former leader, if it has just preempted this node although this node is now the slot's first
+    /// replica.
     fn preempting_predecessor(&self, quorum: &QuorumClient, slot: u16) -> Result<Option<Arc<Peer>>, BallotError> {
         if self.last_attempt.is_none_or(|attempt| attempt.elapsed() > DUEL_INTERVAL_MAX) {
             return Ok(None);
@@ -85,11 +86,13 @@ impl Leadership {
     }
 }
 
-/// Gives a former leader the time to learn the outcome of its last proposal, for which it needs a ballot of its own. If it is slow,
-/// and the slot is busy, it would otherwise be preempted every time, and its clients would get `UNCERTAIN`.
+/// Gives a former leader the time to learn the outcome of its last proposal, for which it needs a ballot of its
+/// own. Without this wait, a slow former leader of a busy slot would be preempted every time, and its clients
+/// would get `UNCERTAIN`.
 async fn wait_for_predecessor(predecessor: Arc<Peer>, wait_max: Duration) {
     for _ in 0..ROUNDS_TO_FINISH {
-        // The senders of a sick leader do not wait for it, and resend their transactions.
+        // Do not wait for a sick leader. The nodes that have sent it transactions do not wait for it either, and
+        // resend them.
         if predecessor.is_up() && !predecessor.is_unfit() {
             sleep(predecessor.round_time().min(wait_max / ROUNDS_TO_FINISH)).await;
         }
@@ -365,7 +368,8 @@ impl<'a> Leader<'a> {
         Ok(())
     }
 
-    /// Returns the content of the next proposal. The ballot must end unless it is decided, because the new receipts would be false.
+    /// Returns the content of the next proposal, and adds receipts for `replies` to the slot's receipts. If the
+    /// proposal is not decided, the ballot must end, because these receipts would then be false.
     async fn new_batch(
         &mut self,
         items: Items,

@@ -398,8 +398,9 @@ impl HeldSlot<'_> {
         let mut leader = Leader::resume(transactions, &self.placement, &mut self.guard.leadership)?;
         let found = leader.read(copies.objects.keys().cloned().collect()).await?;
         leader.keep_ballot();
-        // A flush hides objects without changing them. This node may have learned of it only from the quorum, after the home node
-        // has made its own check.
+        // A flush hides objects without changing them, so the comparison below cannot detect it. The home node
+        // checks for flushes too, but this node may have learned of one only from the quorum read, after that
+        // check.
         let replica = &transactions.quorum.replica;
         let is_flushed = replica.flushes.has_flushed_since(copies.flush_version, None);
         let mut result = if is_flushed { Err(BallotError::Flushed) } else { Ok(()) };

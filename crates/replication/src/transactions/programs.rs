@@ -24,8 +24,9 @@ const WAITING_RUNS_MAX: usize = 4;
 /// Limits how long successive programs occupy the runtime threads. They wait here instead of in the runtime's queue, where all other
 /// tasks would wait behind them.
 struct Turns {
-    /// One slice for each runtime thread, in microseconds. If each program took a whole slice, cheap ones would start one at a time,
-    /// each after all other ready tasks.
+    /// One permit for each microsecond of a slice, for each runtime thread. A program takes as many permits as it
+    /// is expected to need. If each program took a whole slice, cheap programs would start one at a time, each
+    /// after all other ready tasks.
     permits: Semaphore,
     /// How long the next program may be expected to run, up to a slice.
     expected_us: AtomicU32,
@@ -107,10 +108,11 @@ impl Programs {
         Ok(self.run_on_thread(thread, program, snapshot).await)
     }
 
-    /// Runs a read-only command for another node: see [`ProgramRunner::run_read`]. If it
-    /// `is_slow`, it is executed only if another thread is free.
+    /// Runs a read-only command for another node: see [`ProgramRunner::run_read`]. A command that `is_slow` runs
+    /// on another thread, and is not executed if no thread is free.
     ///
-    /// It waits for no turn or thread, because a peer that stops reading its stream would keep this future from returning them.
+    /// This method never waits for a turn or a thread. A peer that stops reading its stream stalls this future,
+    /// which could then not release the turn or the thread that it was given.
     pub(crate) async fn run_read(&self, program: &Bytes, snapshot: Snapshot, is_slow: bool) -> Option<Bytes> {
         if !is_slow {
             return self.runner.run_read(program, &snapshot);

@@ -111,7 +111,8 @@ impl Transactions {
             queued_until = self.busy_until(home).map(latest_start).filter(|later| *later > until);
         }
         if self.slot(home).queue.lock().withdraw(ticket) {
-            // A request that has arrived after its deadline says nothing about the load.
+            // A request that was already past its deadline on arrival does not show that the slot is busy, so it
+            // may be retried.
             return Err(if for_sender(deadline) <= arrived { AttemptError::Retry } else { slot_is_busy().into() });
         }
         loop {

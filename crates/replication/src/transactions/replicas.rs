@@ -38,10 +38,12 @@ pub(super) struct PastRounds {
 }
 
 impl PastRounds {
-    /// Tells the proposer which replicas have accepted its last proposal after the quorum. Returns those that are still expected to.
+    /// Tells the proposer which replicas have accepted its last proposal after a quorum had already done so.
+    /// Returns the replicas that have not responded yet, but are expected to accept.
     ///
-    /// A replica is expected to accept only if it was known to have the batch before. One that has fallen behind therefore gets the
-    /// previous objects with the next proposal but one, however late its refusals arrive.
+    /// A replica is expected to accept only if it was known to have the batch before that proposal. A replica that
+    /// has fallen behind is therefore sent the previous batch's objects two proposals later, however late its
+    /// refusals arrive.
     pub(super) fn report_late_acceptances(&mut self, proposer: &mut Proposer) -> Members {
         let last_proposal = self.last_proposal.take().filter(|(ballot, ..)| *ballot == proposer.ballot());
         let Some((_, round, unanswered)) = last_proposal else { return Members::new() };

@@ -80,8 +80,9 @@ impl QueuedTransaction {
         let _ = self.reply_tx.send(reply);
     }
 
-    /// Returns the error for a transaction that has not got its locks and keys in time. If its own reads have taken much of that time, a
-    /// retry would fail too.
+    /// Returns the error for a transaction that has not got its locks and keys in time. The error normally reports
+    /// an overload. If the transaction's own reads have taken much of the time, a retry would fail too, so the
+    /// error says instead that the reads are too slow.
     pub(super) fn timeout_error(&self, request_timeout: Duration) -> RequestError {
         match self.large_read_time > request_timeout / 2 {
             true => reads_too_slow(request_timeout),

@@ -31,7 +31,8 @@ struct Sent {
     member: MemberIndex,
     request: PaxosMessage,
     resends: usize,
-    /// Whether the request is a proposal, the replica was known to have the batch before it, and no response has been taken.
+    /// Whether the replica is expected to accept. That requires that the request is a proposal, that the replica
+    /// was known to have the preceding batch, and that no response to the request has been taken yet.
     is_expected_to_accept: bool,
 }
 
@@ -39,8 +40,8 @@ struct Sent {
 pub(super) struct Shortening {
     /// The proposal's items, if any of them is a patch.
     pub(super) patched: Option<Items>,
-    /// The replicas whose acceptance of the previous batch is presumably in flight. They do not get the large objects again that
-    /// both batches write.
+    /// The replicas that have presumably accepted the previous batch, although their responses have not arrived.
+    /// If both batches write a large object, these replicas are not sent the previous batch's version again.
     pub(super) presumed_current: Members,
 }
 
@@ -162,7 +163,8 @@ impl<'a> Round<'a> {
         let mut shortened = Proposal { items: items.into(), ..proposal.clone() };
         let written: HashSet<_> = items.iter().filter(|_| omits_previous).map(|item| &item.key).collect();
         for item in &mut shortened.previous_writes {
-            // If the replica refuses, the next proposal repairs only the keys that this one writes.
+            // Omit an object only if this proposal writes its key again. If the replica refuses, the next proposal
+            // repairs only the keys that this one writes.
             if item.object.len() > patch::WHOLE_BYTES_MAX && written.contains(&item.key) {
                 item.object = Bytes::from_static(patch::OMITTED);
             }

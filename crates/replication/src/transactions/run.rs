@@ -163,7 +163,9 @@ impl Run {
         self.written.extend(writes.iter().map(|(key, _)| key.clone()));
         let mut objects = self.copies.objects.lock();
         for (key, object) in writes {
-            // An oversized object may have been `rewritten` without its siblings. Counting them ends the batch, so nothing reads that copy.
+            // If the replaced object was oversized, `rewritten` may have left its siblings out of the new copy.
+            // Counting the replaced object's size ends the batch, so that no later transaction reads the
+            // incomplete copy.
             let replaced_bytes = objects.insert(key, object).map(|replaced| replaced.encoded_len());
             self.bytes += replaced_bytes.filter(|&bytes| bytes > OVERSIZED_ABOVE_BYTES).unwrap_or(0);
         }

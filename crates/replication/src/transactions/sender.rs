@@ -125,8 +125,9 @@ impl Sender {
     /// Sends a transaction to the current leader until one replies, or until the time `until`. Returns `None` if the outcome is still
     /// unknown. An error describes only one copy of the request, so it is returned only if no copy can have written.
     ///
-    /// `first_copy` is set if that copy is still in flight. Its reply is safe only once no other copy can write: if it writes nothing,
-    /// it leaves no receipt.
+    /// `first_copy` is set if the first copy of the request is still in flight. Its reply may be returned only
+    /// once no other copy can write. If the first copy has written nothing, it has left no receipt that would keep
+    /// another copy from executing.
     async fn resend<F: Future<Output = Reply>>(
         &self,
         keys: &[Bytes],

@@ -51,7 +51,8 @@ impl WaitingRun {
         let snapshot = Snapshot { objects, ..snapshot };
         std::thread::Builder::new().name(String::from("waiting-run")).spawn(move || {
             runner.run(&program, &snapshot);
-            // Dropping the snapshot reports the end, and the next run may then need the permit.
+            // Release the permit before the snapshot is dropped. Dropping the snapshot tells the leader that this
+            // run has ended, and the next run may then need the permit.
             drop(permit);
         })?;
         Ok(Self { requests, resume_tx: Some(resume_tx), is_paused: false, clock })
@@ -65,7 +66,8 @@ impl WaitingRun {
         self.next_request().await
     }
 
-    /// Lets the program end without further keys. Waits for that, because it shares the objects with the next run.
+    /// Lets the program end without further keys. Waits until it has ended, because it shares its objects with the
+    /// next run.
     pub(super) async fn stop(mut self) {
         self.resume_tx = None;
         while self.next_request().await.is_some() {}
