@@ -53,7 +53,8 @@ enum Command {
 
 fn main() -> anyhow::Result<()> {
     annulus_version::init(annulus_version::source_commit!());
-    // The operator sets these variables to check a new volume. They are not flags, because `spec.image` may be an earlier release.
+    // The operator sets these variables to check a new volume. They are not flags, because `spec.image` may be an
+    // earlier release, which would reject an unknown flag.
     if let Ok(needed_mebibytes) = std::env::var("ANNULUS_CHECK_FREE_MIB") {
         check_free_space(Path::new("."), needed_mebibytes.parse().context("parsing ANNULUS_CHECK_FREE_MIB")?)?;
     }
@@ -103,7 +104,8 @@ fn check_write(directory: &Path) -> anyhow::Result<()> {
     })
 }
 
-/// Writes a file durably, and removes it. The name is new, because the volume may not be.
+/// Writes a file durably, and removes it. The file gets a random name, because the volume may already contain
+/// files.
 fn write_and_remove_file(directory: &Path) -> std::io::Result<()> {
     let path = directory.join(format!("volume-check-{:016x}", rand::random::<u64>()));
     let mut file = File::create_new(&path)?;

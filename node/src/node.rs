@@ -57,8 +57,9 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// uses a smaller cache.
 const SLOT_CACHE_BYTES_MAX: usize = 16 << 20;
 
-/// How many cancelled calls may wait on a peer's gRPC connection before it is closed. After a stall, a node reads the calls of every scan
-/// that has moved on to another replica, which exceeds the default of 20.
+/// How many cancelled calls may wait on a peer's gRPC connection before it is closed. The default of 20 is too
+/// low: after a stall, a node receives the cancelled calls of all scans that have moved on to another replica
+/// meanwhile.
 const CANCELLED_CALLS_MAX: usize = 4096;
 
 /// The identity of a node.
@@ -319,7 +320,8 @@ struct MonitoredClients {
 
 impl Clients for MonitoredClients {
     fn are_active(&mut self) -> bool {
-        // Reads from the cache and blocking commands need no permit. They count if there are this many between two samples.
+        // Reads from the cache and blocking commands need no admission permit, so `admission` does not see them.
+        // Clients therefore also count as active if they have sent this many requests since the last sample.
         const REQUESTS_MIN: u64 = 250;
         let before = std::mem::replace(&mut self.requests, self.metrics.requests());
         self.metrics.admission.is_active() || self.requests >= before + REQUESTS_MIN

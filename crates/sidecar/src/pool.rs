@@ -27,7 +27,8 @@ use tokio_rustls::client::TlsStream;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a request waits for the replacement of a connection that still works.
 const REPLACEMENT_TIMEOUT: Duration = Duration::from_millis(500);
-/// After such a timeout, no connection is replaced for this long. An overloaded node admits few connections, which others need more.
+/// After a replacement has timed out, no connection is replaced for this long. An overloaded node admits few new
+/// connections, and applications without a working connection need them more.
 const REPLACEMENT_PAUSE: Duration = Duration::from_secs(10);
 /// Timeout for replaying the setup requests of an application connection.
 const SETUP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -159,8 +160,9 @@ impl Outage {
         (self.attempts >= OUTAGE_ATTEMPTS_MIN).then_some(self.backoff)
     }
 
-    /// Returns the nodes that may accept a connection that sick nodes have refused this often. While other nodes fail, each
-    /// attempt may take seconds, and a sick node may be the only one left.
+    /// Returns which nodes may accept a connection that sick nodes have already refused `refusals` times. Normally
+    /// only healthy nodes may. Any node may after too many refusals, or while attempts on other nodes fail: each
+    /// such attempt may take seconds, and a sick node may be the only one left.
     fn acceptable(&self, refusals: u32) -> Acceptable {
         let has_no_choice = self.backoff().is_some() || (self.attempts > 0 && refusals > 0);
         if has_no_choice || refusals >= REFUSALS_MAX { Acceptable::Any } else { Acceptable::Healthy }
@@ -220,8 +222,8 @@ impl ConnectionPool {
         }
     }
 
-    /// Replaces an idle connection with a new one, possibly to another node. Keeps it if that is not possible now, for example because
-    /// the nodes are overloaded.
+    /// Replaces an idle connection with a new one, possibly to another node. Keeps the old connection if no new
+    /// one can be opened now, for example because the nodes are overloaded.
     pub async fn replace(&self, node: &mut NodeConnection, setup_requests: &[u8]) {
         node.lifetime = Lifetime::short(Instant::now());
         if self.replacement_timed_out_at.lock().is_some_and(|at| at.elapsed() < REPLACEMENT_PAUSE) {

@@ -42,7 +42,8 @@ pub async fn serve(mut application: TcpStream, pool: &ConnectionPool, router: &A
     let session = Mutex::new(Session::new(&pool.budget, Instant::now()));
     let mut all_served = true;
     let mut timeout = NODE_TIMEOUT;
-    // A subscriber's previous node keeps counting it until this connection is closed.
+    // After a handover, the connection to a subscriber's previous node. That node keeps counting the subscriber
+    // until this connection is closed.
     let mut previous_node = None;
     // Connect to a node only for a subscriber, when a request is unanswered, or when the application has sent a new one.
     while session.lock().needs_node() || matches!(application.peek(&mut [0]).await, Ok(1..)) {
@@ -172,13 +173,15 @@ enum StopReason {
     NodeClosed(Disconnect),
     /// The node connection has reached its maximum age, so the next request should use a new one.
     Expired,
-    /// The only unanswered request is a write for this connection. Relaying must stop meanwhile: if the session's own node shut down,
-    /// the write would appear not to have been executed, and would be replayed.
+    /// The only unanswered request is a write, which is routed over this borrowed connection. Relaying must stop
+    /// meanwhile: if the session's own node shut down, the write would appear not to have been executed, and would
+    /// be replayed.
     RoutedWrite(Box<Writer>),
 }
 
-/// Executes the session's unanswered write on a borrowed connection. Returns whether the session can continue on its own node. If
-/// the borrowed connection has ended gracefully, the write is still unanswered, and that node executes it.
+/// Executes the session's unanswered write on a borrowed connection. Returns whether the session can continue on
+/// its own node. If the borrowed connection ends gracefully without a reply, the write was not executed, and the
+/// session's own node executes it instead.
 async fn execute_write(mut writer: Writer, application: &mut TcpStream, session: &Mutex<Session>) -> bool {
     let node = &mut writer.node.stream;
     let (_, mut replies) = application.split();
@@ -220,7 +223,8 @@ struct Routing<'a> {
 }
 
 impl Routing<'_> {
-    /// Executes the first of these reads, or all of them. Returns the size of the requests that were answered.
+    /// Executes these reads on the first replicas of their keys, up to the first failure. Returns the size of the
+    /// requests that were answered.
     async fn read(&self, settings: &RoutingSettings, reads: Vec<Read>) -> usize {
         let routed = self.router.read(settings, reads).await;
         if routed.request_bytes > 0 && self.replies.try_send(routed.replies).is_ok() {

@@ -1,8 +1,11 @@
 //! Sends reads directly to the first replica of their key, which usually answers them without querying another node.
 //!
-//! Routing is only an optimization. If a routed read fails or is slow, the application connection's own node executes it instead, so
-//! that connection depends on no other node. Writes are routed only on request, because they do create that dependency: if the
-//! first replica fails, the sidecar can neither tell whether a write was applied, nor repeat it. A node that forwards a write can.
+//! Routing is only an optimization. If a routed read fails or is slow, the application connection's own node
+//! executes it instead, so that connection depends on no other node.
+//!
+//! Writes are routed only if that is enabled, because a routed write does depend on another node. If the first
+//! replica fails, the sidecar can neither tell whether the write was applied, nor repeat it. A node that forwards
+//! a write does not have this limitation.
 
 mod link;
 mod slot_map;
@@ -25,8 +28,8 @@ use writers::Writers;
 const LINKS_PER_NODE_MAX: usize = 4;
 /// Maximum size of the replies to the reads that are routed together. Each read gets an equal share.
 const REPLIES_BYTES_MAX: usize = 64 << 10;
-/// How long the reads of a hash slot are not routed after one has delayed other reads, and had to be repeated. Also how
-/// long a node gets no writes after it has failed one.
+/// If a routed read has delayed other reads and had to be repeated, the reads of its hash slot are not routed for
+/// this long. Likewise, a node that has failed a routed write gets no routed writes for this long.
 const EXCLUSION_TIME: Duration = Duration::from_secs(10);
 /// Delay before a connection that has failed is opened again.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
@@ -59,7 +62,7 @@ struct State {
     writers: HashMap<Arc<str>, Writers>,
 }
 
-/// The replies to the first of several reads. The caller must send the other reads to its own node.
+/// The replies to the leading reads of a pipeline. The caller must send the remaining reads to its own node.
 #[derive(Default)]
 pub struct Routed {
     pub replies: Vec<u8>,

@@ -108,8 +108,11 @@ pub const READ_SET_BYTES_MAX: usize = 32 << 20;
 /// to read and replace them.
 pub const OVERSIZED_ABOVE_BYTES: usize = SLOT_WRITTEN_BYTES_MAX;
 
-/// Returns what a transaction writes to store `object`, which has the same values as `before`, the object that it has read. Replicas merge
-/// a write into their copies, so an oversized object need not repeat its plain writes. The leader then ends the batch.
+/// Returns what a transaction writes to store `object`. `before` is the object that the transaction has read, and
+/// has the same values.
+///
+/// The result is normally `object` itself. If `before` is oversized, the result omits the values of plain writes,
+/// and the leader then ends the batch. The values are not lost, because replicas merge a write into their copies.
 #[must_use]
 pub fn rewritten(before: &Object, object: Object) -> Object {
     if before.encoded_len() > OVERSIZED_ABOVE_BYTES { object.only_transactional() } else { object }

@@ -20,10 +20,10 @@ const CATCH_UP_MAX: Duration = Duration::from_secs(20);
 /// Follows the index as the clock advances, and queues the events.
 pub(super) struct Announcer<'a> {
     collector: &'a Collector,
-    /// For each section of the index, in the order of their declaration.
+    /// One cursor for each section of the index, in the order in which `Section` declares them.
     cursors: [Cursor; 2],
     announced_deletions: Watermarks,
-    /// Set after a restart.
+    /// After a restart, the time until which events may be held back. `None` on the node's first start.
     catch_up_until: Option<Instant>,
 }
 
@@ -61,7 +61,8 @@ impl<'a> Announcer<'a> {
     ///
     /// While the ring has nodes of version 0.4.0 or earlier, commands do not publish events. Deletions are then reported here too.
     pub async fn announce_until(&mut self, owned: &OwnedSlots, now_ms: u64) {
-        // A missed write may have set a key that expires before the others of its slot, or may have extended an expiry.
+        // After a restart, wait for the first pass of anti-entropy. A write that this node has missed may have set
+        // a key that expires before the others of its slot, or may have extended an expiry.
         if self.catch_up_until.is_some_and(|until| Instant::now() < until)
             && self.collector.anti_entropy.stats().passes == 0
         {
@@ -91,7 +92,8 @@ impl<'a> Announcer<'a> {
         while let Some(entries) = cursor.next_batch(replica).await? {
             for entry in entries.iter().filter(|entry| owned.contains(entry.token.slot())) {
                 let expiry = Expiry { at_ms: entry.position.at_ms, token: entry.token };
-                // Usually the entry says all that is needed, and the object is not read.
+                // Usually the index entry is enough. Check it against the object's digest only if the index may be
+                // stale, or if a flush may have hidden the key.
                 if (replica.summary.index.is_stale() || replica.flushes.may_have_flushed(entry.token.slot()))
                     && watermarks.is_new(expiry, now_ms)
                 {

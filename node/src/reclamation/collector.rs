@@ -154,8 +154,9 @@ impl Collector {
         self.delivered_expiries.advance(Expiry { at_ms, token }, self.replica.clock.now_ms())
     }
 
-    /// Awaits `stored`, which counts a database's keys in the slots that `is_selected` accepts, and subtracts the keys that have
-    /// expired but still have their values. While many keys expire, it misses some, because the cost of a call is bounded.
+    /// Awaits `stored`, which counts a database's keys in the slots that `is_selected` accepts, and subtracts the
+    /// keys that have expired but still have their values. The cost of a call is bounded, so while many keys
+    /// expire, some expired keys are not subtracted.
     ///
     /// # Errors
     /// Fails if `stored` fails, or the engine cannot be read.
@@ -165,7 +166,8 @@ impl Collector {
         is_selected: impl Fn(u16) -> bool,
         stored: impl Future<Output = Result<u64, E>>,
     ) -> Result<u64, E> {
-        // A key is certain to be part of the count only if it has its entry both before and after it.
+        // Subtract a key only if `stored` has certainly counted it. That holds if the key's index entry exists
+        // both before and after the count.
         let mut entries = self.removals.next_expired(&self.replica).await?;
         entries.retain(|entry| Database::of_key(entry.key()) == database && is_selected(entry.token.slot()));
         self.replica.data.prefetch_digests(entries.iter().map(|entry| entry.storage_key.clone())).await;

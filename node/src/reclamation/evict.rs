@@ -41,7 +41,8 @@ const TRANSACTION_BYTES_MIN: usize = IN_FLIGHT_BYTES_MAX / 128;
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// Interval between checks while there is no eviction policy.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
-/// Writes are delayed when less than 1/`DELAY_DIVISOR` of the space above the threshold and the overhead is free.
+/// The *spare space* is the usable space beyond the threshold and the overhead. Writes are delayed when less than
+/// 1/`DELAY_DIVISOR` of the spare space is free.
 const DELAY_DIVISOR: u64 = 3;
 
 /// Evicts keys for one node.
@@ -185,7 +186,7 @@ impl Evictor {
         sample
     }
 
-    /// Evicts the keys that have not changed. Returns whether there were any.
+    /// Evicts the candidates that have not changed since they were sampled. Returns whether any key was evicted.
     async fn evict_all(
         &self,
         store: &dyn KeyValue,
@@ -325,7 +326,8 @@ struct CacheSpace {
 }
 
 impl CacheSpace {
-    /// Returns the limit for live data. The overhead lowers it only once both together would leave too little room for compaction.
+    /// Returns the limit for live data, which is normally the policy's share of the usable space. The limit is
+    /// lower if that much live data, together with the overhead, would leave too little free space for compaction.
     fn threshold_bytes(self) -> u64 {
         let share = |percent: u64| self.usable_bytes / 100 * percent;
         let with_overhead = share(Eviction::THRESHOLD_PERCENT_MAX.into()).saturating_sub(self.overhead_bytes);

@@ -26,8 +26,9 @@ use tonic::Status;
 pub(super) const OBJECTS_MAX: usize = 1024;
 /// Number of lookups between yields to other tasks.
 const LOOKUPS_PER_YIELD: u32 = 256;
-/// Maximum number of stages that go through their objects at a time. A node takes part in dozens of concurrent attempts. If each had
-/// its turn before the runtime polled its sockets again, the node could be silent for so long that its peers consider it down.
+/// Maximum number of stages that process their objects concurrently. A node takes part in dozens of concurrent
+/// attempts. If all their stages ran before the runtime polled its sockets again, the node could be silent for so
+/// long that its peers would consider it down.
 pub(super) const ACTIVE_STAGES_MAX: usize = 8;
 /// How long `settle` waits for a peer to answer its ping.
 const PING_TIMEOUT: Duration = Duration::from_secs(10);
@@ -139,7 +140,8 @@ fn can_confirm(installed: &InstalledRing, replica: &Replica, object: &DeadObject
         (Ok(Some(proposed)), Some(entries)) => !has_replaced(&proposed, entries),
         _ => true,
     };
-    // Removal and pruning could both drop the claim that `WATCH` depends on.
+    // `WATCH` depends on the key's *claim*, which makes plain writes of the key run as transactions. Removal and
+    // pruning could both drop the claim.
     let is_watched = replica.observers.watchers.contains(&object.key);
     if may_resurrect || is_watched || is_needed_by_intent(replica, object) {
         return Ok(false);
@@ -175,8 +177,9 @@ fn has_replaced(local: &Bytes, entries: &Bytes) -> bool {
 /// younger object must stay, so that it supersedes any write that arrives late with a lower timestamp. Such a write can be a retry,
 /// or the result of a transaction, which is timestamped just after the value that the transaction read. See `dynamo::timestamping`.
 ///
-/// This also keeps an object whose timestamp is in the future. Without it, a replica would give the key's next write a lower timestamp,
-/// and that write would lose to the copies of the object on other replicas.
+/// This rule also keeps an object whose timestamp is in the future. A replica that had removed such an object
+/// would give the key's next write a lower timestamp, and that write would lose to the copies of the object on
+/// other replicas.
 pub(super) fn is_removable(replica: &Replica, stats: ObjectStats, now_ms: u64) -> bool {
     let age = Duration::from_millis(now_ms.saturating_sub(stats.written().millis()));
     stats.is_dead_at(now_ms) && age > replica.timestamper.write_lifetime()

@@ -80,7 +80,7 @@ impl Removals {
         let expired = self.expired.lock();
         for (&(slot, counted), &blocked) in &expired.by_slot {
             if counted == database && expired.flush >= last_flush && is_selected(slot) {
-                // Both counts may include the same keys.
+                // Take the larger count instead of the sum, because both counts may include the same keys.
                 let count = by_slot.entry(slot).or_default();
                 *count = blocked.max(*count);
             }

@@ -37,7 +37,7 @@ const BLOCKED_PASS_MAX: Duration = Duration::from_secs(2);
 
 pub(super) struct Remover<'a> {
     collector: &'a Collector,
-    /// For each section of the index, in the order of their declaration.
+    /// A cursor and a budget for each section of the index, in the order in which `Section` declares them.
     cursors: [(Cursor, Budget); 2],
     flush_budget: Budget,
     wave: Wave,
@@ -113,7 +113,7 @@ impl<'a> Remover<'a> {
         let (pruning, _) = take(&mut *self.collector.removals.pruning.lock());
         for (key, object) in pruning {
             if !pass.is_blocked(slot(&key)) {
-                // The scan that found the object has paid for it.
+                // The object costs no units here, because the scan that found it was already charged for it.
                 self.add_to_wave(pass, object, Source::Pruning, 0).await;
             }
         }
@@ -281,7 +281,8 @@ impl<'a> Remover<'a> {
         if objects.iter().all(|object| pass.is_blocked(slot(&object.key))) {
             return is_removed;
         }
-        // If only some objects are blocked, their partitions are moving, and their replicas refuse them.
+        // At least one object is not blocked, so any blocked ones are in moving partitions. They can stay in the
+        // request, because their replicas refuse them.
         let started = Instant::now();
         let outcome = self.collector.leader.remove(pass.installed, objects, may_wait).await;
         self.wave.adapt(objects.len(), outcome.is_ok().then(|| started.elapsed()));

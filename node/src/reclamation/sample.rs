@@ -134,7 +134,8 @@ impl Sample {
 
     fn add(&mut self, replica: &Replica, order: EvictionOrder, item: &ScannedObject, now_ms: u64, level: u32) {
         let Some(visible) = item.object.visible(now_ms) else {
-            // A value that has lost a race with a deletion is rare, and would distort the mean.
+            // Count the tombstone for the mean size, unless it still has a value that has lost a race with the
+            // deletion. Such objects are rare, and would distort the mean.
             if item.object.dead_from_ms() == Some(0) && !item.object.has_siblings_with_values() {
                 self.tombstones =
                     (self.tombstones.0 + 1, self.tombstones.1 + (item.key.len() + item.bytes()) as u64);

@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// The timeout for an unfit replica that only follows the first.
+/// The timeout for a request to an unfit replica, if the first replica has already shrunk the objects.
 const UNFIT_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Where an object was shrunk.

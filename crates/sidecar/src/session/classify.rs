@@ -32,7 +32,8 @@ pub(super) fn classify(head: &[u8], request: &[u8]) -> (Option<&'static Spec>, E
 /// Whether a command is safe to execute twice.
 pub(super) fn is_repeatable(spec: &Spec, request: &[u8]) -> bool {
     match spec.access {
-        // `$` stands for the last entry at the time of the first execution. Later, it would skip the entries of the meantime.
+        // In `XREAD`, the ID `$` stands for the stream's last entry at the time of execution. A replay would skip
+        // the entries that were added since the first execution.
         _ if spec.id == Id::Xread => split_arguments(request).is_some_and(|words| !words.contains(&&b"$"[..])),
         // A command without keys is safe if the node answers it without accessing the store.
         Access::None => spec.plan == Plan::Local,

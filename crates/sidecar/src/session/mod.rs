@@ -98,7 +98,8 @@ enum Scripts {
     Sent,
     /// The connection has since moved to another node.
     Moved,
-    /// After that, a script was missing in a transaction, where clients do not send it again.
+    /// After the move, a script was missing inside a transaction. In that situation, clients do not send the
+    /// script again.
     Lost,
 }
 
@@ -256,7 +257,8 @@ impl Session {
         self.is_forwarding = true;
         let mut scanned = 0;
         while scanned < bytes.len() {
-            // The node does not know all reasons for which a connection is pinned, so even that one may get a handover.
+            // Even a pinned connection may get a handover, because the node does not know all reasons for pinning.
+            // The handover is then discarded.
             if self.handover.is_some() || (bytes[scanned] == HANDOVER && !self.replies.is_incomplete()) {
                 let handover = self.handover.get_or_insert_with(|| self.buffer.with_same_budget());
                 if !self.is_pinned {

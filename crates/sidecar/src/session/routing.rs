@@ -36,7 +36,8 @@ impl Session {
         while !bytes.is_empty() {
             let arguments = split_arguments(bytes).filter(|_| reads.len() < READS_MAX)?;
             Spec::find(arguments.first()?).filter(|spec| spec.is_single_key_read())?;
-            // A malformed request might get more or fewer replies than one, and so misalign the replies of other applications.
+            // Route a request only if encoding it again gives the same bytes. A malformed request might get no
+            // reply or several, and so misalign the replies of other applications.
             let request = encode_request(&arguments);
             bytes = bytes.strip_prefix(request.as_slice())?;
             reads.push(Read { slot: slot(arguments.get(1)?), request });
@@ -44,8 +45,9 @@ impl Session {
         Some((settings, reads))
     }
 
-    /// Like [`Session::routable_reads`], for exactly one write that does not block. Returns the slot of its first argument. That is the
-    /// key of nearly all such commands, and any node serves any key.
+    /// Like [`Session::routable_reads`], for exactly one write that does not block. Returns the slot of the
+    /// write's first argument, which is the key in nearly all such commands. A wrong slot is harmless, because any
+    /// node serves any key.
     pub fn routable_write(&self, bytes: &[u8], user: Option<&Arc<str>>) -> Option<(RoutingSettings, u16)> {
         let settings = self.settings_if_routable(user)?;
         let arguments = split_arguments(bytes)?;

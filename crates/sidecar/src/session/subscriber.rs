@@ -12,7 +12,8 @@ const KEPT_BYTES_MAX: usize = 16 << 10;
 
 #[derive(Debug)]
 pub(super) struct Subscriber {
-    /// The number of the request from which the current node counts.
+    /// The number of the first request that the current node counts. The numbers in that node's handover are
+    /// relative to this one.
     pub(super) first: u64,
     /// Whether that node has confirmed a subscription command.
     pub(super) is_confirmed: bool,
@@ -62,7 +63,8 @@ impl Session {
         else {
             return false;
         };
-        // The node may not have counted a request that it has rejected.
+        // If the first reply is an error, pin the connection. The node may not have counted the rejected request,
+        // so the numbers in its handover could be wrong.
         if !std::mem::replace(&mut subscriber.is_confirmed, true) && self.replies.was_error() {
             self.pin_to_node();
         }

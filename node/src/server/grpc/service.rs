@@ -199,7 +199,7 @@ impl Service {
     }
 
     fn describe_ring(&self, caller: &Caller) -> Result<DescribeRingResponse, Failure> {
-        // A scan needs the number of partitions.
+        // A user who may scan may also describe the ring, because a scan needs the number of partitions.
         caller.authorize(&[SCAN, Bytes::new()]).or_else(|_| caller.authorize(&ANNULUS_RING))?;
         let view = self.store.ring().ok_or_else(|| Failure::of_read(&RequestError::NoRing))?;
         let ring = view.ring();

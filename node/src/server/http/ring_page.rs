@@ -123,7 +123,8 @@ pub(super) fn describe(
     let row = |member: &Member| {
         let stats = stats.iter().find(|stats| stats.incarnation.as_ref() == member.incarnation.as_bytes());
         let reachable = !overview.unreachable.contains(&member.name);
-        // The ring has a host or zone only if placement depends on it, and the pod may have moved since.
+        // Prefer the location that the operator has reported. The ring records a host or zone only if placement
+        // depends on it, and the pod may have moved since.
         let location = locations.iter().find(|location| location.pod == member.name);
         let known = |name: &String| (!name.is_empty()).then(|| name.clone());
         let symptoms = stats.into_iter().flat_map(|stats| &stats.symptoms);
@@ -146,7 +147,9 @@ pub(super) fn describe(
         }
     };
     let members: Vec<MemberRow> = ring.members.iter().map(row).collect();
-    // The ring counts copies only when their wave is complete. The last one counts only then.
+    // The ring counts copies as done only when their whole wave is complete. To show progress within a wave,
+    // subtract the copies that the nodes report. The wave's last copy is not subtracted: it counts only when the
+    // wave is complete.
     let flows = flows(ring);
     let wave_copies: usize = flows.iter().map(|flow| flow.partitions).sum();
     let copied: usize = stats.iter().map(|stats| stats.copied_partitions as usize).sum();
