@@ -56,8 +56,8 @@ impl KeyCounter {
         }
     }
 
-    /// Returns the number of keys in a database, or `None` if a member's version has no count for it. Fails if a read of some key
-    /// would. The caller must limit the time.
+    /// Returns the number of keys in a database, or `None` if a member's version has no count for it. Fails if a
+    /// read of some key would fail, because its partition lacks a read quorum. The caller must apply a timeout.
     pub(crate) async fn count_keys(
         &self,
         database: Database,

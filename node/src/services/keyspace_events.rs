@@ -76,7 +76,9 @@ impl KeyspaceEvents {
         let mut next_load = Instant::now();
         loop {
             self.collector.wait_for_dead_keys().await;
-            // The collector needs the setting too. Subscriptions to `expired` alone are not announced, so they do not bring it.
+            // Reload the enabled event classes, because the collector finds expired keys sooner if `expired` is
+            // enabled. Announcements normally carry this setting between nodes, but a node announces nothing if
+            // its clients subscribe only to `expired`.
             if self.publish_queued_keys().await && Instant::now() >= next_load {
                 self.load_classes(&*store).await;
                 next_load = Instant::now() + CLASSES_RELOAD_INTERVAL;
@@ -84,7 +86,8 @@ impl KeyspaceEvents {
         }
     }
 
-    /// Returns whether there were any keys, and possibly subscribers for them.
+    /// Publishes the events of the dead keys that the collector has queued. Returns `false` if there were no such
+    /// keys, or certainly no subscribers.
     async fn publish_queued_keys(&self) -> bool {
         let _publishing = self.publishing.lock().await;
         let mut removed = self.collector.take_dead_keys();
@@ -151,12 +154,14 @@ impl KeyspaceEvents {
 
     /// Sends the remaining messages and events, once the last client is done.
     pub(crate) async fn close(&self) {
-        // The next replica announces all other keys. It may no longer find those that this node has queued.
+        // The next replica publishes the events of all further dead keys. This node must still publish those that
+        // it has queued, because the next replica may no longer find their keys.
         self.collector.stop_announcing();
         let _ = timeout(self.limits.request_timeout, self.publish_queued_keys()).await;
         let events = &self.broker.events;
         let peers = self.peers.all();
-        // These nodes have no subscribers, unless their announcements were lost.
+        // This node has no announcement from these nodes. They probably have no subscribers, but their
+        // announcements may have been lost. If this node has served writes, it therefore reports a gap to them.
         let unknown = peers.iter().map(|peer| peer.incarnation()).filter(|node| !events.knows(*node));
         unknown.filter(|_| events.has_served_writes()).for_each(|node| self.report_gap(node, ALL_DATABASES));
         self.pubsub.outboxes.close().await;

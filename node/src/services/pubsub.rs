@@ -1,8 +1,11 @@
 //! Pub/Sub across nodes. Each node's `Broker` manages the subscriptions of that node's clients.
 //!
-//! A subscriber gets every message, or loses its connection. Each node keeps a [backlog] for each other member in an [outbox]. If the
-//! receiver's [inbox] shows a *gap*, it disconnects the subscribers whom that may affect. A crash is a gap only if the node had
-//! [debts].
+//! A subscriber gets every message, or loses its connection. Each node keeps a [backlog] for each other member in
+//! an [outbox]. If the receiver's [inbox] shows a *gap*, which means that messages may be missing, the receiver
+//! disconnects the subscribers that may be affected. A crash causes a gap only if the node had [debts]: messages
+//! that it had acknowledged to their publishers, but that another node lacks.
+//!
+//! A *run* is one process of a node, from its start to its exit.
 
 mod backlog;
 mod debts;
@@ -137,7 +140,8 @@ impl PubSub {
         let needs_witness = self.outboxes.needs_witness();
         let mut inbox = inbox.lock();
         answers.push((me, Some(inbox.testify(doubt.run, doubt.next_run))));
-        // Without the need for a witness, a run may have acknowledged messages although no node has heard from it.
+        // If the ring requires no witnesses, a run may have acknowledged messages although no node has heard from
+        // it. Any message may then be missing.
         let missing =
             if needs_witness { debts::missing(me, &answers, doubt.was_cleared) } else { Gap::everything() };
         let gap = inbox.resolve(doubt, missing);
@@ -221,7 +225,8 @@ impl PubSub {
         tenant: Bytes,
     ) -> (BTreeMap<Bytes, u64>, bool) {
         let broker = &self.broker;
-        // A cluster client cannot query a node that is leaving, so the next nodes count its subscribers.
+        // A cluster client cannot query a node that is leaving. The counts for such a client therefore name no
+        // leaving runs, so that moving subscribers are counted by the nodes to which they move.
         let local = BTreeMap::from_iter(broker.subscribers(subscription, &names, &tenant, &[]));
         if client.is_some_and(|client| broker.is_cluster_client(client)) {
             return (local, true);

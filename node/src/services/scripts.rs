@@ -70,7 +70,8 @@ impl SharedScripts {
         }
     }
 
-    /// Empties the caches of all reachable nodes. The first round finds a time after all their scripts, whatever their clocks show.
+    /// Empties the caches of all reachable nodes, in two rounds. The first round finds a flush time that is later
+    /// than all their scripts, even if their clocks differ. The second round sends them that time.
     pub(crate) async fn flush(&self) {
         let broadcast = async || {
             let request = Operation::Scripts(self.message(&[]));
@@ -103,7 +104,8 @@ impl SharedScripts {
         }
     }
 
-    /// Sends all scripts to a node that is not shutting down too.
+    /// Hands all scripts over to the first successor that accepts them. A successor that is itself shutting down
+    /// does not qualify.
     pub(crate) async fn hand_over(&self) {
         self.is_shutting_down.store(true, SeqCst);
         let attempts = async {

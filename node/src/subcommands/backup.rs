@@ -209,7 +209,8 @@ impl Backup {
     pub async fn run(self) -> Result<(), Error> {
         let Self { to, name, run, keep, keep_days, after_loss, limit, guest } = self;
         let count = |number: u32| usize::try_from(number).unwrap_or(usize::MAX);
-        // Only the operator fences a cluster that a standby has replaced, so only its Jobs wait for that.
+        // A backup that finds that a standby has replaced the cluster can wait until the cluster is fenced. Only
+        // the operator fences a cluster, so only its Jobs set this variable.
         let awaits_fence = environment().contains_key("ANNULUS_AWAIT_FENCE");
         let mut options = Options {
             name,
@@ -290,7 +291,8 @@ impl Restore {
                     confirm(&preview.report()).await?;
                 }
                 run(&options, progress).await?;
-                // The replay counts entries, which include pages, deletions, expired keys and each version of a key.
+                // Replace the replay's count with the cluster's number of keys. The replay counts entries, which
+                // include pages, deletions, expired keys and each version of a key.
                 if options.is_full()
                     && progress.report().percent.is_some()
                     && let Some(keys) = archive::KeyLogs::count_keys(&*cluster).await
@@ -345,7 +347,8 @@ impl Backups {
                 for archive in archive::describe_all(&location, self.check).await? {
                     corrupt_count += if self.check { archive.damaged.len() } else { 0 };
                     match lists_archives {
-                        // Earlier kubectl plugins take each line that starts with a brace for a backup.
+                        // With `all`, indent the line, because earlier kubectl plugins treat each line that starts
+                        // with a brace as a backup.
                         true => {
                             anstream::println!("{}{}", if self.all { " " } else { "" }, serde_json::json!(archive))
                         }
@@ -397,7 +400,8 @@ impl ExportRdb {
     }
 }
 
-/// Opens a directory that is not the source of the restore, and that its credentials therefore need not cover.
+/// Opens a directory that is not the source of the restore. The restore's credentials need not cover such a
+/// directory, so a failure is only logged.
 fn open_if_permitted(url: &str) -> Option<Location> {
     let opened = Location::open(url, &environment());
     opened.inspect_err(|error| tracing::warn!(%error, "cannot check this directory for newer data")).ok()

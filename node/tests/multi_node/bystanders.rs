@@ -34,7 +34,8 @@ async fn crash_of_a_node_without_debts_disconnects_no_subscriber() {
     let mut ring = VirtualRing::with_size(5, 16);
     ring.start().await;
     let mut subscriber = subscribe(&ring, 1, "news").await;
-    // Node 0 owes this message to node 2 until that returns. The restart also makes node 2 forget all that it has witnessed.
+    // Node 0 owes this message to node 2 until node 2 returns. The restart also makes node 2 forget all that it
+    // has witnessed.
     ring.stop_node(2).await;
     execute(&ring, 0, "PUBLISH news 1").await;
     ring.start_node(2);
@@ -106,7 +107,7 @@ async fn crash_loop_of_a_node_that_reaches_no_peer_disconnects_no_subscriber() {
     }
 }
 
-/// Other nodes ignore the runs of a node that had no ring, so these must acknowledge nothing.
+/// Other nodes ignore the runs of a node that had no ring, so such a node must acknowledge no messages.
 #[tokio::test(start_paused = true)]
 async fn node_without_a_ring_refuses_to_publish() {
     let mut ring = VirtualRing::new();
@@ -260,7 +261,8 @@ async fn subscriber_of_a_restarted_node_gets_no_earlier_message() {
             execute(&ring, 0, "PUBLISH news 0").await;
             sleep(SECOND).await;
         }
-        // Node 0 reaches the node only after its first client, as when it still has the old address.
+        // Node 0 reaches node 1 only after node 1's first client has subscribed, as when node 0 still has the old
+        // address.
         ring.network.cannot_connect.send_replace(vec![0]);
         ring.start_node(1);
         let mut subscriber = subscribe(&ring, 1, "news").await;

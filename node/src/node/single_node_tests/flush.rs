@@ -158,7 +158,8 @@ async fn write_is_timestamped_after_a_flush_that_other_replicas_report() {
     assert!(write_other_key(&node).await > ahead_by(AHEAD_MS));
 }
 
-/// The peers' replies are late, so clients may have read the value there before they flushed it.
+/// The peers' replies are late, so clients may have read the value on the peers before the flush. The write must
+/// therefore not take effect again.
 #[tokio::test]
 async fn slow_write_is_not_repeated_after_a_flush() {
     let node = node_that_learns_of_a_flush_after(Duration::from_millis(600)).await;

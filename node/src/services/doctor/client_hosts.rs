@@ -1,8 +1,10 @@
 //! Finds the round trips of a node's clients.
 //!
-//! The kernel measures the time until a reply is acknowledged. But a client may send that acknowledgement only with its next request,
-//! or after a timeout, so this time is only an upper limit. Two others are lower limits: the shortest round trip in the last five
-//! minutes, and the time of an acknowledgement that came alone, and too early for a timeout.
+//! The kernel measures the time until a reply is acknowledged. But a client may send that acknowledgement only
+//! with its next request, or after a timeout, so this time is only an upper limit.
+//!
+//! Two other times are lower limits. One is the shortest round trip in the last five minutes. The other is the
+//! time until an acknowledgement that came without a request, and too early to have been sent after a timeout.
 
 use super::tcp_connections::{self, Connection};
 use annulus_proto::v1::figures::ClientHost;
@@ -66,8 +68,8 @@ fn describe(address: IpAddr, user: String, connections: &[Connection]) -> Client
     }
 }
 
-/// Returns a lower limit of the last reply's round trip, if its acknowledgement has come alone. Returns `None` if a timeout may
-/// explain that time.
+/// Returns a lower limit of the last reply's round trip, if the reply's acknowledgement has come without a
+/// request. Returns `None` if the client's timeout for delayed acknowledgements may explain the measured time.
 fn last_round_trip(connection: &Connection) -> Option<Duration> {
     let has_come_alone = connection.since_request >= connection.since_reply;
     let time = connection.since_reply.checked_sub(connection.since_acknowledgement.filter(|_| has_come_alone)?)?;

@@ -17,7 +17,8 @@ use uuid::Uuid;
 
 /// Interval between announcements of this node's keyspace subscriptions, while it has any.
 const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(2);
-/// Interval at which it meanwhile checks for nodes that have just started, and know of no subscriptions.
+/// While this node has keyspace subscriptions, it checks at this interval for nodes that have just started. Such
+/// nodes know of no subscriptions yet.
 const PEERS_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A request to a peer has a key and its placement epoch. Announcements are not routed by key, so they are sent with an empty key and this
 /// placeholder.
@@ -28,7 +29,8 @@ const NO_PLACEMENT_EPOCH: u64 = 0;
 pub(super) struct Confirmed {
     /// Whether there are any.
     exists: bool,
-    /// The members that had not acknowledged one of them by then, and since when.
+    /// The members that had not acknowledged a subscription when it was confirmed to its client, each with the
+    /// time of that confirmation.
     pub(super) unaware: BTreeMap<Uuid, Instant>,
 }
 
@@ -57,7 +59,9 @@ impl KeyspaceEvents {
         }
     }
 
-    /// Disconnects the subscribers while a running member gets no announcements, and has therefore forgotten them.
+    /// Disconnects this node's subscribers of keyspace events if a member that may be running has acknowledged no
+    /// announcement for `OUTAGE_MAX`. That member has forgotten the subscriptions, and so sends no events for
+    /// them.
     fn check_silent_members(&self, silent: &[Uuid], silent_since: &mut BTreeMap<Uuid, Instant>) {
         let is_running =
             |node: &&Uuid| self.peers.by_incarnation(**node).is_some_and(|peer| self.peers.may_be_running(&peer));
@@ -140,7 +144,8 @@ impl KeyspaceEvents {
         }
     }
 
-    /// Announces this node's subscriptions to one that has just started. If that reply is lost, the next renewal shows the gap.
+    /// Announces this node's subscriptions to a node that has just started. If this reply is lost, that node
+    /// detects the gap when the announcement is next renewed.
     pub(crate) fn handle_get_listeners(&self, node: Uuid) -> reply::Result {
         self.confirmed.lock().unaware.remove(&node);
         reply::Result::Listeners(Box::new(self.listeners()))

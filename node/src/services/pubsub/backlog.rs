@@ -14,7 +14,8 @@ use tokio::time::Instant;
 const ENTRY_OVERHEAD_BYTES: usize = 256;
 /// A batch gets no more entries once it has this size.
 const BATCH_BYTES: usize = 1 << 20;
-/// A backlog may exceed its limit by this factor for this long, because one command may cause many events at once.
+/// A backlog may exceed its limit by this factor for up to `BURST_TIME_MAX`, because one command may cause many
+/// events at once.
 pub(super) const BURST_FACTOR: usize = 4;
 const BURST_TIME_MAX: Duration = Duration::from_millis(500);
 
@@ -46,7 +47,7 @@ pub(super) fn entry_bytes(kind: &Kind) -> usize {
     kind.encoded_len() + ENTRY_OVERHEAD_BYTES
 }
 
-/// Returns what a member misses without an entry.
+/// Returns the gap that a member has if it misses this entry.
 pub(super) fn gap_of(kind: &Kind) -> Gap {
     match kind {
         Kind::Message(message) | Kind::Offer(message) => {
@@ -76,7 +77,8 @@ impl Backlog {
         self.first + self.entries.len() as u64
     }
 
-    /// Returns the number of the first entry that the member has not acknowledged. Returns `None` if it does not know of a gap yet.
+    /// Returns the number of the first entry that the member has not acknowledged. Returns `None` if entries have
+    /// been discarded, and the member does not know of that gap yet.
     pub(super) fn acknowledged(&self) -> Option<u64> {
         self.gap.is_none().then_some(self.first)
     }
@@ -85,7 +87,8 @@ impl Backlog {
         self.bytes
     }
 
-    /// Appends an entry. If the others already exceed `bytes_max`, they are discarded.
+    /// Appends an entry. First discards the queued entries if they exceed `bytes_max` by more than a burst may, in
+    /// size or in duration.
     pub(super) fn push(&mut self, kind: Arc<Kind>, publisher: Option<oneshot::Sender<u64>>, bytes_max: usize) {
         if self.bytes > bytes_max * BURST_FACTOR {
             self.discard();
@@ -103,7 +106,8 @@ impl Backlog {
         }
     }
 
-    /// A gap disconnects the subscribers that it affects, so they need none of the entries.
+    /// Discards all entries, and records them as a gap. The gap disconnects the subscribers that it affects, so
+    /// they need none of the entries.
     fn discard(&mut self) {
         self.first = self.end();
         self.bytes = 0;

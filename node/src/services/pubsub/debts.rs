@@ -17,7 +17,8 @@ pub(super) struct Debts {
     /// The latest statement that has added a debt.
     required_version: u64,
     witnesses: Vec<Uuid>,
-    /// Whether writes need a second node. Otherwise messages do not either, so statements say that this node owes everything.
+    /// Whether a message needs a witness before it is acknowledged. It does if writes need a second node. If it
+    /// does not, each statement says that this node owes everything to every member.
     needs_witness: bool,
     /// For each member, what it may lack, and the number of the entry that follows the last such message.
     owed: BTreeMap<Uuid, (Gap, u64)>,
@@ -44,12 +45,13 @@ impl Debts {
         self.needs_witness
     }
 
-    /// Returns the version that a witness must have before a debt is acknowledged.
+    /// Returns the version of the statement that a witness must have before this node acknowledges a message that
+    /// a member lacks.
     pub(super) fn required_version(&self) -> u64 {
         self.required_version
     }
 
-    /// Like the following two methods, returns whether the statement has changed.
+    /// Adopts the witnesses of a new ring. Like `incur` and `settle`, returns whether the statement has changed.
     pub(super) fn follow_ring(&mut self, witnesses: Vec<Uuid>, needs_witness: bool) -> bool {
         let has_changed = (&witnesses, needs_witness) != (&self.witnesses, self.needs_witness);
         let adds_debt = self.needs_witness && !needs_witness;
@@ -94,8 +96,8 @@ impl Debts {
 /// Returns the messages that the node `me` may lack. `answers` has one entry for each member other than the debtor, including `me`:
 /// `None` without a reply, and otherwise its latest statement, whose version is zero if it has none.
 ///
-/// `was_cleared` says that an earlier inquiry has found no debts, and that no node has reached the debtor since. Witnesses may then
-/// come, go and forget.
+/// `was_cleared` says that an earlier inquiry has found no debts, and that no node has reached the debtor since.
+/// It then does not matter if witnesses have joined or left the ring, or have forgotten their statements.
 pub(super) fn missing(me: Uuid, answers: &[(Uuid, Option<Statement>)], was_cleared: bool) -> Gap {
     let is_usable = |statement: &&Statement| statement.version > 0 || was_cleared;
     let statements: Option<Vec<&Statement>> =

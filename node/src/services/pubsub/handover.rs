@@ -44,8 +44,9 @@ impl PubSub {
     async fn try_prepare_handover(&self, deadline: Instant) -> Result<(), Obstacle> {
         let (up, down): (Vec<_>, Vec<_>) = self.peers.all().into_iter().partition(|peer| peer.is_up());
         self.check_settled(&down)?;
-        // After the first round, all nodes keep a history. After the second, this node has every message that is not in it. The second
-        // names no run, because a history that started then would lack messages.
+        // The first round makes all nodes keep a history of the messages that they receive. After the second
+        // round, this node has every message that is not in those histories. The second round names no run, so it
+        // starts no history: a history that started so late would lack messages.
         for run in [self.ring.run(), 0] {
             try_join_all(up.iter().map(|peer| self.prepare_peer(peer, run, deadline))).await?;
         }
@@ -75,7 +76,8 @@ impl PubSub {
         Ok(())
     }
 
-    /// Has the subscribers' next nodes count them from now on. Call it once they have moved, while this node still serves its peers.
+    /// Makes the subscribers' next nodes count them from now on. Call it once the subscribers have moved, while
+    /// this node still serves its peers.
     pub(crate) async fn finish_handover(&self) {
         if self.leaving.lock().remove(&self.ring.incarnation()).is_some() {
             let request = Operation::FinishHandover(self.own_run(self.ring.run()));
@@ -87,7 +89,8 @@ impl PubSub {
         Run { node: uuid_bytes(self.ring.incarnation()), run, next_run: run }
     }
 
-    /// Keeps a history for the subscribers of a run, unless that is zero. Replies once that node has all messages of this one.
+    /// Starts to keep a history for the subscribers of the leaving `run`, unless `run` is zero. Replies once
+    /// `node` has all messages that this node has queued for it.
     pub(crate) async fn handle_prepare_handover(&self, node: Uuid, run: u64) -> reply::Result {
         if run != 0 {
             self.broker.keep_history(run, self.outboxes.backlog_bytes_max());
@@ -109,7 +112,8 @@ impl PubSub {
         }
     }
 
-    /// Records that a run counts its subscribers while they move. That needs all nodes, or some would count them too.
+    /// Records that a leaving run keeps counting its subscribers while they move. Does nothing unless all nodes
+    /// support this, because a node without support would count those subscribers a second time.
     fn record_leaving(&self, node: Uuid, run: u64) {
         if self.peers.all().iter().all(|peer| peer.hello().supports_leaving_runs) {
             self.leaving.lock().insert(node, run);

@@ -1,7 +1,8 @@
 //! What this node has received from one other node, and whether it may have missed anything.
 //!
-//! A sender acknowledges messages to its clients even while it cannot reach this node. So there is a *doubt* whenever a run of a sender
-//! is cut off for long, or is gone without having announced its end. The witnesses of its [debts](super::debts) resolve the doubt.
+//! A sender acknowledges messages to its clients even while it cannot reach this node. This node therefore has a
+//! *doubt* whenever a *run* (one process) of a sender is cut off for long, or is gone without having announced its
+//! end. The witnesses of the run's [debts](super::debts) resolve the doubt.
 //!
 //! Unless w is 1, a run acknowledges messages only after some witness has its statement. A run that no witness has heard from, as in a
 //! crash loop, has therefore left no debts.
@@ -17,7 +18,8 @@ use tokio_util::sync::CancellationToken;
 
 /// How long a node that is not a member is remembered. It may be in a ring that has not arrived yet.
 const RETENTION: Duration = Duration::from_mins(10);
-/// How long a sender must seem to run before its outage is examined again. A peer that has just started has not found it down yet.
+/// How long a sender must seem to be running before its outage is examined again. The delay is needed because a
+/// peer that has just started has not yet found the sender to be down.
 const RUNNING_MIN: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
@@ -28,12 +30,13 @@ pub(super) struct Inbox {
     pub(super) next: u64,
     /// Whether the run has announced its end. Also true for a sender of version 0.8.0 or earlier, which never does.
     pub(super) has_ended: bool,
-    /// The run that doubts concern, and the one before it. A new run takes this place with its first batch, or at once after a gap.
+    /// `latest` is the run that doubts concern, and `previous` is the run before it. A new run becomes `latest`
+    /// with its first batch, or at once if there is a gap before it.
     latest: Witnessed,
     previous: Witnessed,
     /// When the last entry was published, at the latest.
     published_at: Option<Instant>,
-    /// No entries are accepted until it is resolved, because they might follow a gap.
+    /// The open doubt, if any. No entries are accepted until it is resolved, because they might follow a gap.
     pub(super) doubt: Option<Doubt>,
     /// Cancelled when the sender's stream closes.
     stream: Option<CancellationToken>,
@@ -57,9 +60,9 @@ struct Witnessed {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct Doubt {
     pub(super) run: u64,
-    /// The run that has replaced it, or else the same.
+    /// The run that has replaced `run`. Equal to `run` if none has.
     pub(super) next_run: u64,
-    /// Later subscriptions have missed nothing.
+    /// Subscriptions that were made after this time have missed nothing.
     pub(super) until: Instant,
     /// See [`super::debts::missing`].
     pub(super) was_cleared: bool,
@@ -74,19 +77,21 @@ pub(super) struct Doubt {
 enum Outage {
     #[default]
     Unexamined,
-    /// The sender had no debts. This is checked again and again, in case it has run unnoticed.
+    /// The sender had no debts. The inquiry is repeated periodically, in case the sender has run unnoticed since.
     Cleared,
     /// The subscribers were disconnected.
     Reported,
 }
 
-/// Returns the latest time that may have been this many milliseconds ago for the sender, whose clock may be up to 5 % faster.
+/// Converts an age that the sender has measured to a local time. The sender's clock may be up to 5 % faster, so
+/// the result is the latest time that is possible.
 fn before_now(age_ms: u64) -> Instant {
     Instant::now().checked_sub(Duration::from_millis(age_ms - age_ms.div_ceil(16))).unwrap_or_else(Instant::now)
 }
 
 impl Inbox {
-    /// Records a new stream. If earlier runs are unknown, returns the time until which anything may be missing.
+    /// Records a new stream. If no witness can say what the sender's earlier runs have left, any message up to the
+    /// start of the new run may be missing. Returns that start time in this case.
     pub(super) fn open(&mut self, hello: &Hello, stream: CancellationToken) -> Option<Instant> {
         let started = before_now(hello.uptime_ms);
         let is_same_run = hello.run == self.run && hello.run != 0;
@@ -97,8 +102,8 @@ impl Inbox {
         (!is_known).then_some(started)
     }
 
-    /// Switches to a new run, and raises a doubt unless the run just before it has announced its end. Returns `false` if no witness
-    /// can say what the earlier runs have left.
+    /// Switches to a new run, and raises a doubt unless the run just before it has announced its end. Returns
+    /// `false` if no witness can say which debts the earlier runs have left.
     fn start_run(&mut self, run: u64, started: Instant) -> bool {
         let is_legacy = run == 0;
         let is_next = is_legacy || starts_in(run) == starts_in(self.latest.run) + 1;
@@ -163,7 +168,8 @@ impl Inbox {
         *self.published_at.insert(self.published_at.map_or(estimate, |previous| previous.max(estimate)))
     }
 
-    /// Returns the latest statement of `run`. If this node knows of a run after `next_run`, returns one that clears nobody.
+    /// Returns the latest statement of `run`. If this node knows of a run after `next_run`, returns instead a
+    /// statement that overrides all others, and from which every node concludes that anything may be missing.
     pub(super) fn testify(&self, run: u64, next_run: u64) -> Statement {
         if self.latest.run == run {
             self.latest.statement.clone()
@@ -188,8 +194,9 @@ impl Inbox {
         gap
     }
 
-    /// Checks on a member. One that is down causes one gap at most. One that `may_be_running` keeps causing doubts, because new
-    /// subscribers miss its messages too.
+    /// Raises a doubt if the sender, a member, has been cut off for `OUTAGE_MAX`. A member that is down causes at
+    /// most one gap. A member that `may_be_running` keeps causing doubts, because new subscribers miss its
+    /// messages too.
     pub(super) fn check_member(&mut self, may_be_running: impl FnOnce() -> bool) {
         self.was_member = true;
         self.not_member_since = None;

@@ -39,7 +39,8 @@ pub(crate) struct Outboxes {
 struct Members {
     epoch: u64,
     outboxes: BTreeMap<Uuid, (Arc<Outbox>, AbortOnDropHandle<()>)>,
-    /// The number of entries so far. A new member may have had subscribers before this node learned of it.
+    /// The number of entries that were queued for all members so far. A new member is treated as having missed
+    /// them, because it may have had subscribers before this node learned of it.
     pushed: u64,
     /// The serial number of the last message of a client.
     serial: u64,
@@ -115,7 +116,8 @@ impl Outboxes {
         self.ledger.debts.borrow().needs_witness()
     }
 
-    /// The backlogs share the entries that go to all members.
+    /// Returns the size limit of each backlog. It is not divided by the number of members, because the backlogs
+    /// share the entries that go to all members.
     pub(super) fn backlog_bytes_max(&self) -> usize {
         self.limits.peer_queue_bytes_max / BURST_FACTOR
     }
@@ -173,7 +175,7 @@ impl Outboxes {
     /// deliveries, without those of members that are slow or down.
     ///
     /// # Errors
-    /// Fails if some member lacks the message, and no other has been told so.
+    /// Fails if some member lacks the message, and no witness has acknowledged a statement with that debt.
     pub(super) async fn publish(
         &self,
         message: Publish,

@@ -99,7 +99,8 @@ impl Sender {
             0 => legacy::send_each(peer, &batch.entries).await?,
             _ => self.exchange(peer, &batch, statement.as_ref()).await?,
         };
-        // A member of an earlier release ignores the statement. It counts as a witness all the same, because it never clears anyone.
+        // A member of an earlier release ignores the statement. It still counts as a witness, because it never
+        // testifies that a node had no debts.
         if let Some(Statement { version, .. }) = statement {
             self.stated = (peer_run, version);
             self.ledger.witnessed_version.send_modify(|witnessed| *witnessed = version.max(*witnessed));
@@ -164,7 +165,7 @@ impl Sender {
         if let Ok(counts) = timeout(ANSWER_WAIT_MAX, &mut offered).await {
             return counts;
         }
-        // The member delivers each entry only once.
+        // Send the batch again with its payloads. That is safe, because the member delivers each entry only once.
         let (offered, complete) = futures::join!(offered, send(false));
         let mut counts = offered?;
         counts.extend(complete.into_iter().flatten().skip(counts.len()));

@@ -26,7 +26,8 @@ use wording::{counted, percent, time};
 
 /// A request or a wait above this counts as slow.
 const SLOW: Duration = Duration::from_millis(10);
-/// The store is slow if at least this share of the requests is, and at least this many.
+/// The store counts as slow if at least this share of the requests is slow, and at least `SLOW_COUNT_MIN` requests
+/// are.
 const SLOW_SHARE_MIN: f64 = 0.01;
 const SLOW_COUNT_MIN: u64 = 10;
 /// Maximum number of findings. Further ones are probably effects of the first.
@@ -117,7 +118,8 @@ impl<'a> Case<'a> {
         self.requests.count_above(SLOW) >= SLOW_COUNT_MIN && self.requests.share_above(SLOW) >= SLOW_SHARE_MIN
     }
 
-    /// With only a few slow requests, the store is neither slow nor fast.
+    /// This is not the opposite of `is_store_slow`. If the share of slow requests is high but their number is
+    /// small, the store is neither slow nor fast.
     fn is_store_fast(&self) -> bool {
         self.requests.share_above(SLOW) < SLOW_SHARE_MIN
     }

@@ -11,7 +11,8 @@ use std::time::Duration;
 
 /// A round trip above this is slow, even between zones.
 const SLOW_ROUND_TRIP: Duration = Duration::from_millis(5);
-/// A mark may outlast its fault by minutes, so it counts only if this share of the round trips was slow.
+/// A node *marks* a peer that it finds slow. A mark may outlast its fault by minutes, so it counts only if at
+/// least this share of the round trips was slow.
 const SLOW_SHARE_MIN: f64 = 0.005;
 /// A client that has received fewer packets, such as an administrator's shell, does not matter.
 const PACKETS_MIN: u64 = 100;
@@ -69,7 +70,8 @@ impl<'a> Links<'a> {
 }
 
 impl Case<'_> {
-    /// Explains the marks. They already exclude the delays that a node's own work causes.
+    /// Reports each node that most of its peers have marked as slow. The marks already exclude the delays that a
+    /// node's own work causes.
     pub(super) fn find_slow_networks(&mut self) {
         let nodes = &self.evidence.nodes;
         for node in self.unexplained(|_| true) {
@@ -108,7 +110,8 @@ impl Case<'_> {
             .push(format!("{subject} {} Check the network between their hosts.", describe(&round_trips, "on it")));
     }
 
-    /// No node is marked if all are equally far apart.
+    /// Reports a network that is slow between all nodes. The rules that use marks miss this case, because no node
+    /// is marked if all are equally far apart.
     pub(super) fn find_distant_nodes(&mut self) {
         let round_trips = Distribution::sum(self.links.0.values().map(|peer| &peer.round_trips));
         if self.findings.is_empty() && self.is_store_slow() && round_trips.share_above(SLOW_ROUND_TRIP) >= 0.5 {
@@ -127,7 +130,8 @@ impl Case<'_> {
         let is_slow = |host: &&figures::ClientHost| {
             host.packets >= PACKETS_MIN && (at_least(host) > SLOW_ROUND_TRIP || loses_packets(host))
         };
-        // A node with a slow network finds all its clients slow.
+        // Skip the nodes that a finding has explained, because a node with a slow network finds all its clients
+        // slow.
         let hosts = Vec::from_iter(self.unexplained(|_| true).into_iter().flat_map(|node| &node.client_hosts));
         let Some(worst) = hosts.iter().copied().filter(is_slow).max_by_key(|host| at_least(host)) else { return };
         let verdict = if self.is_store_fast() { "The store was fast, but the" } else { "The" };

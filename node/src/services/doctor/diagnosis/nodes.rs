@@ -129,10 +129,10 @@ impl Case<'_> {
 
     /// Reports the faults that nodes have found in themselves.
     pub(super) fn find_other_symptoms(&mut self) {
-        // A wrong clock is overruled, and delays nothing.
+        // Ignore a wrong clock. The other nodes' clocks overrule it, so it delays nothing.
         let symptom =
             |node: &Figures| node.symptoms.iter().find(|symptom| symptom.reason != "WrongClock").cloned();
-        // A saturated node may find that it is slow.
+        // Skip saturated nodes, because the load alone may make a node find that it is slow.
         for node in self.unexplained(|node| !is_saturated(node)) {
             if let Some(symptom) = symptom(node) {
                 let finding = format!(

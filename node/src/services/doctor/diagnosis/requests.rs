@@ -14,7 +14,8 @@ const WIDE_SLOTS_MIN: u64 = 32;
 const WIDE_TIME_MIN: Duration = Duration::from_millis(100);
 /// A wait above this is longer than a small request of another client would cause.
 const NOTICEABLE_WAIT: Duration = Duration::from_millis(5);
-/// A request is *long* if it takes this long, and this many times the median of each node. On a saturated node, all requests take long.
+/// A request is *long* if it takes at least this long, and at least `LONG_FACTOR_MIN` times the median of each
+/// node. The second condition is needed because all requests take long on a saturated node.
 const LONG_TIME_MIN: Duration = Duration::from_millis(50);
 const LONG_FACTOR_MIN: u32 = 10;
 /// A shorter total of long requests does not matter.
@@ -58,7 +59,7 @@ impl Case<'_> {
         ));
     }
 
-    /// Only without another finding, because any fault makes some requests long.
+    /// Reports long requests, but only if there is no other finding, because any fault makes some requests long.
     pub(super) fn find_long_requests(&mut self) {
         let medians = self.evidence.nodes.iter().map(|node| Distribution::of(&node.requests).quantile(0.5));
         let time_min = LONG_TIME_MIN.max(medians.max().unwrap_or_default() * LONG_FACTOR_MIN);
