@@ -388,7 +388,9 @@ impl ActionExecutor<'_> {
         decommissioned: &BTreeSet<Uuid>,
         resource_version: Option<&str>,
     ) -> Result<ObjectMeta, ApplyError> {
-        // Hibernation removes no node. Some platforms forbid the redirection, which must not prevent scaling.
+        // Redirect the DNS names of removed nodes, except for hibernation (zero replicas), which removes no node.
+        // An error is only logged, because some platforms forbid the redirection, and scaling must still work
+        // there.
         if replicas > 0
             && let Err(error) = self.redirect_removed_names(replicas).await
         {
@@ -403,7 +405,8 @@ impl ActionExecutor<'_> {
     async fn request_certificate(&self) -> Result<(), ApplyError> {
         let Some(certificate) = &self.desired_objects.certificate else { return Ok(()) };
         self.apply_object(certificate).await.map(drop).map_err(|error| match error {
-            // Without the CRD, the response is plain text, and has no reason.
+            // If cert-manager's CRD is missing, the response is plain text without a reason, so match the status
+            // code.
             ApplyError::Read { source: kube::Error::Api(status), .. }
             | ApplyError::Write { source: kube::Error::Api(status), .. }
                 if status.code == 404 =>
@@ -473,8 +476,9 @@ impl ActionExecutor<'_> {
         result.map(|object| object.meta().clone()).map_err(|source| ApplyError::Write { target: target(), source })
     }
 
-    /// Fails if the cluster was deleted during this reconciliation, which may be why an object is missing. A recreated `StatefulSet`
-    /// would be garbage-collected too, but not the PVCs that it creates in the meantime.
+    /// Fails if the cluster was deleted during this reconciliation. An object may be missing because of that
+    /// deletion, and must then not be recreated. Kubernetes would garbage-collect a recreated `StatefulSet`, but
+    /// not the PVCs that the `StatefulSet` had created in the meantime.
     async fn check_cluster_exists(&self) -> Result<(), ApplyError> {
         match self.metadata::<KeyValueCluster>(&self.cluster.name_any()).await? {
             Some(live) if live.uid == self.cluster.metadata.uid && live.deletion_timestamp.is_none() => Ok(()),

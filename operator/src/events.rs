@@ -192,7 +192,8 @@ pub(crate) fn rebalance_purpose<T: Display + PartialEq>(
     }
 }
 
-/// Warns if the members that stay are on too few hosts or zones. A scale-in removes the highest ordinals, so waiting would not help.
+/// Returns a warning if a scale-in leaves the remaining members on too few hosts or zones to survive the loss of
+/// one. Delaying the scale-in would not help, because it always removes the highest ordinals.
 fn spread_warning(ring: &Ring, observed: &Observed) -> Option<Event> {
     let survives = |domain: Domain, counts_leaving: bool| {
         let counts = |index| counts_leaving || ring.member(index).is_some_and(|m| m.state != MemberState::Leaving);

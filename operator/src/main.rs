@@ -239,7 +239,8 @@ fn init_logging(format: LogFormat) {
         .unwrap_or_else(|| Targets::new().with_default(Level::INFO).with_target("kube_runtime", Level::WARN));
     let use_color = std::io::stderr().is_terminal();
     let output = tracing_subscriber::fmt::layer().with_ansi(use_color).with_writer(std::io::stderr);
-    // Only the filter may set a maximum level. With a higher one, each disabled message of a library would be matched against the filter.
+    // Only the filter may set a maximum log level. If another layer set a higher maximum, each disabled log
+    // message of a library would have to be matched against the filter.
     match format {
         LogFormat::Text => tracing_subscriber::registry().with(output).with(filter).init(),
         LogFormat::Json => tracing_subscriber::registry().with(output.json()).with(filter).init(),

@@ -129,7 +129,9 @@ pub fn status(input: &StatusInput<'_>) -> KeyValueClusterStatus {
 struct Health {
     /// Unresponsive members, excluding leaving members that are in no preference list.
     unresponsive: Vec<String>,
-    /// The unresponsive members, if all are merely restarting, and a rolling restart may stop that many. `unresponsive` is then empty.
+    /// The members that are unresponsive only because they are restarting. Members are listed here instead of in
+    /// `unresponsive` if all unresponsive members are restarting, and a rolling restart may stop that many at
+    /// once.
     restarting: Vec<String>,
     /// Describes each sick member that cannot compensate for its fault.
     impairments: Vec<String>,
@@ -164,7 +166,9 @@ fn health(observed: &Observed, ring: &Ring, restarts_max: usize) -> Health {
     }
 }
 
-/// Omits terminating pods and nodes outside the ring, which lose their links without being sick. So does the only survivor.
+/// Returns the pods whose symptoms count as faults. Some nodes lose their links to peers without being sick, so
+/// they are omitted: those in terminating pods, those outside the ring, and the only surviving member if its only
+/// symptom is `Isolated`.
 fn member_pods<'a>(observed: &'a Observed, ring: &'a Ring) -> impl Iterator<Item = &'a Pod> {
     let serving = ring.members.iter().filter(|member| observed.serving_node(member.incarnation).is_some());
     let has_one_survivor = serving.filter(|member| member.state != MemberState::Joining).count() == 1;
@@ -248,8 +252,9 @@ fn previous_phase(cluster: &KeyValueCluster) -> Option<&str> {
     cluster.status.as_ref()?.phase.as_deref()
 }
 
-/// Describes a member that keeps the cluster from becoming `Ready`: the Service does not use it yet, or it lacks a connection. Once the
-/// cluster is `Ready`, only a lasting fault changes that.
+/// Describes a member that keeps a starting cluster from becoming `Ready`: either its pod is not ready, so the
+/// Service does not use it yet, or it cannot reach all other members. Returns `None` once the cluster is `Ready`,
+/// because it then stays `Ready` unless there is a lasting fault.
 pub(crate) fn starting(cluster: &KeyValueCluster, observed: &Observed) -> Option<String> {
     let ring = observed.ring().filter(|_| !matches!(previous_phase(cluster), Some("Running" | "Following")))?;
     member_pods(observed, ring).find_map(|pod| match (pod.ready, pod.serving()?.status.unreachable.len()) {

@@ -322,8 +322,8 @@ pub fn check_eviction(cluster: &KeyValueCluster, ring: Option<&Ring>) -> Result<
     }
 }
 
-/// Describes the fields that cannot work as intended, although the cluster is healthy. `fixed_size_class` is the volumes' storage class,
-/// if it does not allow expansion.
+/// Describes the fields of the spec that cannot work as intended, even in a healthy cluster. `fixed_size_class` is
+/// the volumes' storage class, if that class does not allow expansion.
 #[must_use]
 pub fn ineffective_fields(cluster: &KeyValueCluster, fixed_size_class: Option<&str>) -> Option<String> {
     let spec = &cluster.spec;

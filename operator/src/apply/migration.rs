@@ -23,10 +23,12 @@ impl ActionExecutor<'_> {
         create_or_replace(&self.api(), &job).await.map_err(|source| ApplyError::Write { target, source })
     }
 
-    /// Sets the reclaim policy of the volumes of checks to `Delete`, so that their provisioner frees them once their claims are gone.
-    /// A failure does not stop the reconciliation. The status names the volumes that remain.
+    /// Sets the reclaim policy to `Delete` on the volumes that volume checks have used, so that the provisioner
+    /// frees each volume once its claim is gone. A failure does not stop the reconciliation. The status names the
+    /// volumes that remain.
     ///
-    /// Only an administrator can name the `classes` in which this is safe. In others, a new volume may be a directory that claims share.
+    /// Only volumes in the storage `classes` that an administrator has listed are changed. The operator cannot
+    /// tell in which classes deletion is safe: in some, a new volume may be a directory that several claims share.
     pub async fn reclaim_check_volumes(&self, classes: &[String]) {
         let volumes = Api::<PersistentVolume>::all(self.client.clone());
         let parameters = PatchParams { field_manager: Some(FIELD_MANAGER.to_owned()), ..PatchParams::default() };
@@ -45,8 +47,9 @@ impl ActionExecutor<'_> {
         }
     }
 
-    /// Deletes the `StatefulSet`, and leaves its pods running. The next reconciliation creates one with the new claim template, which
-    /// adopts them. Nothing is deleted if the API server would reject that one.
+    /// Deletes the `StatefulSet`, and leaves its pods running. The next reconciliation creates a `StatefulSet`
+    /// with the new claim template, which adopts the pods. Nothing is deleted if a dry run shows that the API
+    /// server would reject the new `StatefulSet`.
     pub(super) async fn delete_stateful_set_only(&self, uid: &str) -> Result<(), ApplyError> {
         let name = self.cluster.name_any();
         let mut next = self.desired_objects.stateful_set.clone();
@@ -54,7 +57,7 @@ impl ActionExecutor<'_> {
         next.spec.get_or_insert_default().volume_claim_templates = Some(vec![template]);
         match self.api::<StatefulSet>().create(&PostParams { dry_run: true, ..PostParams::default() }, &next).await
         {
-            // The name is checked after validation and admission.
+            // The API server reports a name conflict only after validation and admission, so both have passed.
             Err(kube::Error::Api(status)) if status.code == 409 => {}
             Err(source) => return Err(ApplyError::Write { target: format!("StatefulSet {name}"), source }),
             Ok(_) => {}

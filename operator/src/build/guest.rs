@@ -34,8 +34,9 @@ pub const PROGRESS_PORT: u16 = 9090;
 /// Time without progress after which a backup or a requested restore is aborted.
 pub const STALL_SECONDS: i64 = 24 * 3600;
 
-/// Time without progress after which the pod of such a Job fails its probes. Ten minutes later, it is replaced. A backup may wait ten
-/// minutes each for the cluster, a fence, its replicas and its cut.
+/// Time without progress after which the pod of a backup or a requested restore fails its liveness probe. Ten
+/// minutes later, the pod is replaced. The limit allows for the four waits of a backup, which may each take ten
+/// minutes: for the cluster, a fence, its replicas and its cut.
 const POD_STALL_SECONDS: i64 = 50 * 60;
 /// Time after which an archiver is evicted from an unreachable host. The default of Kubernetes is five minutes.
 const ARCHIVER_EVICTION_SECONDS: i64 = 10;
@@ -224,7 +225,8 @@ pub(super) fn guest_pod(
     }
 }
 
-/// Returns the settings that older images may ignore. They would reject an unknown flag.
+/// Returns the settings that are passed as environment variables. An older image ignores an unknown variable,
+/// whereas it would reject an unknown flag.
 fn variables(cluster: &KeyValueCluster, task: &Task) -> Vec<EnvVar> {
     let set_to_true = |name| variable(name, "true");
     let lost_at = cluster.lost_at().map(|at| variable(LOST_AT_ENV, &at.0.to_string()));
@@ -261,7 +263,7 @@ fn variable(name: &str, value: &str) -> EnvVar {
     EnvVar { name: name.to_owned(), value: Some(value.replace('$', "$$")), value_from: None }
 }
 
-/// Returns the probe with which the kubelet ends a hung pod, even if the operator cannot reach it.
+/// Returns the liveness probe. It lets the kubelet end a hung pod even if the operator cannot reach that pod.
 fn liveness_probe(task: &Task) -> Option<Probe> {
     let (path, period_seconds) = match task {
         Task::Backup { .. } | Task::Restore(RestoreTask { keys: Some(_), .. }) => {
@@ -288,7 +290,7 @@ fn tolerations(template: &PodTemplate, task: &Task) -> Option<Vec<Toleration>> {
         toleration_seconds: Some(ARCHIVER_EVICTION_SECONDS),
         value: None,
     });
-    // The first toleration that matches a taint applies.
+    // The archiver's brief tolerations come first, because the first toleration that matches a taint applies.
     let brief = brief.into_iter().filter(|_| matches!(task, Task::Archive(_)));
     let all: Vec<Toleration> = brief.chain(template.tolerations.clone()).collect();
     (!all.is_empty()).then_some(all)

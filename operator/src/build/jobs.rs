@@ -259,7 +259,8 @@ pub fn jobs(
     (jobs, request_error)
 }
 
-/// Returns the URL of `spec.backup.to`, if the pod that restores from `source` can read it. A standby does not need it.
+/// Returns the URL of `spec.backup.to`, if the pod that restores from `source` can also read that location. A
+/// standby does not need the URL.
 fn readable_backup_url(
     cluster: &KeyValueCluster,
     secret_name: Option<&String>,
@@ -294,7 +295,8 @@ fn archiver(cluster: &KeyValueCluster, defaults: &Defaults) -> Option<Job> {
     Some(job(cluster, defaults, &parameters, &name_seed))
 }
 
-/// Builds a Job with the same settings as the archiver with this UID and spec, and with another name.
+/// Builds a Job that has the same settings as an existing archiver, but another name. `uid` and `spec` are those
+/// of the existing archiver's Job.
 #[must_use]
 pub fn archiver_copy(cluster: &KeyValueCluster, uid: &str, mut spec: JobSpec) -> Job {
     // Kubernetes generates the selector and these labels for each Job.
@@ -436,7 +438,9 @@ fn job_spec(cluster: &KeyValueCluster, defaults: &Defaults, parameters: &JobPara
             status: "True".to_owned(),
         }]),
     };
-    // A pod whose temporary files fill its host is evicted too, and its replacements would fill one host after another.
+    // Disruptions do count as failures for a task with temporary files. A pod whose files fill its host is
+    // evicted, which is also a disruption. If that did not count, its replacements would fill one host after
+    // another.
     let rules =
         std::iter::once(permanent_error).chain((!task.has_temporary_files()).then_some(disrupted)).collect();
     // There is no deadline, because the duration grows with the data. The operator aborts a Job that stalls.

@@ -168,8 +168,9 @@ impl DesiredObjects {
         self.stateful_set.annotations_mut().insert(FINGERPRINT_ANNOTATION.to_owned(), fingerprint);
     }
 
-    /// Keeps the storage class in the existing claim template, which is immutable, and the record of what was requested for that
-    /// template. The planner recreates the `StatefulSet` to change them.
+    /// Keeps the storage class of the existing claim template, because the template is immutable. Also keeps the
+    /// annotation that records which volume settings were requested for that template. To change either, the
+    /// planner recreates the `StatefulSet`.
     pub fn keep_storage_class(&mut self, existing: &StatefulSet) {
         let requested = serde_json::json!(requested_volume(existing)).to_string();
         self.stateful_set.annotations_mut().insert(REQUESTED_VOLUME_ANNOTATION.to_owned(), requested);
@@ -182,7 +183,8 @@ impl DesiredObjects {
         }
     }
 
-    /// Makes the source ranges of the client Service restrict all of its `ip_families`, which the API server has chosen.
+    /// Makes the source ranges of the client Service apply to all of the Service's IP families. `ip_families` are
+    /// the families that the API server has chosen for the Service.
     pub fn restrict_ip_families(&mut self, ip_families: &[String]) {
         let mut service = self.client_service.clone();
         services::close_omitted_families(&mut service, ip_families);

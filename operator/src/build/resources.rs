@@ -22,8 +22,8 @@ pub fn default_memory(cluster: &KeyValueCluster) -> Option<String> {
     }
 }
 
-/// Returns a node's resources. The default request equals the limit, by which a node sizes its caches and buffers. The kubelet
-/// first evicts the pods that use more memory than they request.
+/// Returns a node's resources. A node sizes its caches and buffers by its memory limit. The default memory request
+/// equals that limit, because the kubelet first evicts the pods that use more memory than they request.
 pub(super) fn node_resources(cluster: &KeyValueCluster) -> ResourceRequirements {
     cluster.spec.resources.clone().unwrap_or_else(|| {
         let limits =
@@ -34,8 +34,10 @@ pub(super) fn node_resources(cluster: &KeyValueCluster) -> ResourceRequirements 
     })
 }
 
-/// Returns a Job's resources, unless the spec sets them. Its limits are those of the nodes, because some namespaces require limits.
-/// Its requests are small, but as large as the namespace's `limit_ranges` demand, and capped at the limits.
+/// Returns a Job's resources: `spec.jobResources` if it is set, and otherwise the defaults.
+///
+/// The default limits are those of the nodes, because some namespaces require limits. The default requests are
+/// small. They are raised as far as the namespace's `limit_ranges` demand, but never above the limits.
 #[must_use]
 pub fn job_resources(cluster: &KeyValueCluster, limit_ranges: &[LimitRange]) -> ResourceRequirements {
     if let Some(resources) = &cluster.spec.job_resources {

@@ -82,7 +82,8 @@ pub fn is_following(cluster: &KeyValueCluster) -> bool {
 #[must_use]
 pub fn promoted_standby(cluster: &KeyValueCluster) -> Option<&String> {
     let backup = cluster.status.as_ref()?.backup.as_ref()?;
-    // The operators and CRDs of version 0.6.0 and earlier have no `fence`.
+    // Fall back to the last successful backup, because the operators and CRDs of version 0.6.0 and earlier have no
+    // `fence`.
     backup
         .fence
         .as_ref()
@@ -119,7 +120,7 @@ pub fn client_service(cluster: &KeyValueCluster) -> Service {
         spec: Some(ServiceSpec {
             selector: Some(selector),
             ports: Some([("resp", RESP_PORT), ("grpc", GRPC_PORT)].map(port).to_vec()),
-            // A value stays within a zone only if the client connects to a node in its own zone.
+            // Local reads avoid traffic between zones only if the client connects to a node in its own zone.
             traffic_distribution: has_local_reads.then(|| "PreferClose".to_owned()),
             ..ServiceSpec::default()
         }),
@@ -148,8 +149,12 @@ pub fn client_service(cluster: &KeyValueCluster) -> Service {
     service
 }
 
-/// Adds a range without clients for each of the `ip_families` that the Service's source ranges omit. kube-proxy would admit every client
-/// of such a family. Other families get no range, because some load balancers reject a range of a family that they lack.
+/// Blocks the clients of each IP family that the Service has (`ip_families`), but that its source ranges omit.
+/// kube-proxy would otherwise admit every client of such a family. To block a family, this adds a range from which
+/// no client can connect.
+///
+/// A family that the Service does not have gets no range, because some load balancers reject a range of a family
+/// that they lack.
 pub(super) fn close_omitted_families(service: &mut Service, ip_families: &[String]) {
     let Some(ranges) = service.spec.as_mut().and_then(|spec| spec.load_balancer_source_ranges.as_mut()) else {
         return;

@@ -1,4 +1,5 @@
-//! Builds the Job that checks whether a node could start on a new volume. Kubernetes deletes the PVC of its pod with the pod.
+//! Builds the *volume check*: a Job that checks whether a node could start on a new volume. When the Job's pod is
+//! deleted, Kubernetes also deletes the pod's PVC.
 
 use super::claim_template::claim_template;
 use super::guest::GUEST_OF_LABEL;
@@ -20,7 +21,7 @@ use sha2::{Digest, Sha256};
 
 /// The label of the Job.
 pub const VOLUME_CHECK_LABEL: &str = "annulus.dev/volume-check";
-/// A check that cannot succeed is reported, and keeps trying.
+/// The number of retries is high, so that a failing check keeps trying while the operator reports it.
 const RETRIES: i32 = 10_000;
 
 /// What the check must prove about the next new volume.
@@ -32,7 +33,7 @@ pub struct Successor {
     pub pod: Option<String>,
     /// Whether that pod cannot stay on its host.
     pub is_moving: bool,
-    /// The places to avoid.
+    /// The hosts and zones in which the new volume must not be.
     pub crowded: Crowded,
     /// The pods on the crowded hosts.
     pub crowding_pods: Vec<String>,
@@ -52,8 +53,10 @@ pub enum NewVolume {
     Available(Vec<NodeSelectorTerm>),
 }
 
-/// Returns the Job's name. Each replacement, each edit that concerns the Job and each change of the possible places gets a check of its
-/// own. The name has at most 57 characters, so that Kubernetes does not truncate it in the names of pods.
+/// Returns the Job's name. A new name starts a new check. The name changes with each volume replacement, with each
+/// edit of the spec that concerns the Job, and whenever the possible places for the volume change.
+///
+/// The name has at most 57 characters, so that Kubernetes does not truncate it in the names of pods.
 #[must_use]
 pub fn volume_check_name(cluster: &KeyValueCluster, successor: &Successor) -> String {
     let Successor { is_moving, crowded, volume, .. } = successor;
@@ -92,8 +95,9 @@ pub fn is_volume_check_claim(cluster: &KeyValueCluster, claim: &str) -> bool {
 
 /// Builds the Job from the nodes' pod template.
 ///
-/// If the node is moving to another host, the pod needs room and satisfies the pod affinities as that node will. Otherwise the node may
-/// return to the place that it still occupies, so the pod has the resources of a Job, and only the node affinity.
+/// If the node is moving to another host, the Job's pod has the node's resources and affinities, so that it can
+/// run only where the node could. Otherwise, the node may return to its current host, where it still occupies
+/// resources. The pod then has only the resources of a Job, and only the `nodeAffinity` of the template.
 #[must_use]
 pub fn volume_check(
     cluster: &KeyValueCluster,
@@ -155,7 +159,8 @@ fn check_variables(node_pod: &PodSpec, free_bytes: u64) -> Vec<EnvVar> {
     let variable =
         |name: &str, value: String| EnvVar { name: name.to_owned(), value: Some(value), value_from: None };
     let mut variables = vec![variable("ANNULUS_CHECK_FREE_MIB", (free_bytes >> 20).to_string())];
-    // An init container may be what makes the volume writable. The check does not run it, because its other effects are unknown.
+    // Skip the write test if an init container mounts the volume, because that container may be what makes the
+    // volume writable. The check does not run init containers, because their other effects are unknown.
     if !node_pod.init_containers.iter().flatten().any(mounts_data) {
         variables.push(variable("ANNULUS_CHECK_WRITE", true.to_string()));
     }
@@ -166,12 +171,13 @@ fn mounts_data(container: &Container) -> bool {
     container.volume_mounts.iter().flatten().any(|mount| mount.name == "data")
 }
 
-/// Restricts the nodes' affinity to the suitable places. Hosts are avoided by their pods, because Karpenter provisions no host for a pod
-/// that selects hosts by name.
+/// Restricts the affinity of the node pods to the places that are suitable for the new volume. To avoid a host, it
+/// uses anti-affinity to the pods on that host instead of the host's name, because Karpenter provisions no host
+/// for a pod that selects hosts by name.
 fn affinity(cluster: &KeyValueCluster, successor: &Successor, mut affinity: Affinity) -> Affinity {
     if !successor.is_moving {
         affinity = Affinity { node_affinity: affinity.node_affinity, ..Affinity::default() };
-        // The scheduler spreads the nodes, so this one most likely returns to its host.
+        // Prefer the node's current host. The scheduler spreads the nodes, so the node most likely returns there.
         if let Some(pod) = &successor.pod {
             let term = WeightedPodAffinityTerm { weight: 100, pod_affinity_term: hosts_of(vec![pod.clone()]) };
             let preferred = affinity.pod_affinity.get_or_insert_default();

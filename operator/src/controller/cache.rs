@@ -40,10 +40,12 @@ pub(super) struct ClusterCache {
     loaded_users: LoadedUsers,
     /// The users file that was last written for the nodes.
     pub published_users: Option<PublishedUsers>,
-    /// When each volume was first seen to be permanently unreachable. It starts from the status, which may lack it with an old CRD.
+    /// When each volume was first seen to be permanently unreachable. The times are initialized from the status.
+    /// They are also kept here, because the status cannot store them if the CRD is old.
     stranded_since: Option<StrandedSince>,
     silent_since: SilentSince,
-    /// The faults that already have an Event. The status lacks them if the CRD is older than the operator.
+    /// The node faults for which an Event has already been published. They are kept here, because the status
+    /// cannot store them if the CRD is older than the operator.
     pub sick_nodes: Option<Vec<SickNode>>,
     /// Objects that the API server has rejected.
     pub rejections: Rejections,

@@ -84,7 +84,8 @@ async fn reconcile_cluster(operator: &Operator, cluster: &KeyValueCluster) -> Re
     else {
         return Ok(Action::requeue(Duration::ZERO));
     };
-    // Decide this before the reasons below are added to the plan. They do not need a quick requeue.
+    // Decide this before more reasons are added to the plan below, because those reasons do not need a quick
+    // requeue.
     let has_work = has_work_in_progress(cluster, &snapshot, &plan);
     plan.waiting.extend(snapshot.problems.iter().cloned());
     let rejection_error = record_rejections(operator, &executor, &writes);
@@ -212,7 +213,8 @@ fn build_and_plan(
 ) -> (DesiredObjects, Plan, Option<SpecError>) {
     let mut objects = build::build(cluster, &operator.defaults, snapshot.claim_size().as_ref());
     objects.restrict_ip_families(&snapshot.stable.ip_families);
-    // The next evictions depend on the plan, so the current ones do not count as a difference.
+    // The evictions to allow depend on the plan, which does not exist yet. For the comparison, use the observed
+    // evictions, so that they do not count as a difference.
     objects.pod_disruption_budget = build::pod_disruption_budget(cluster, &snapshot.observed.evictions);
     let pods_error = compare_objects(operator, cluster, snapshot, &mut objects, desired);
     mark_recent_publish_and_due_reapply(operator, cluster, snapshot);
@@ -232,7 +234,8 @@ enum Budget {
     JustClosed,
 }
 
-/// Writes the `PodDisruptionBudget`, if the plan needs another one, and does not write it anyway.
+/// Writes the `PodDisruptionBudget` if the plan needs it to allow other evictions than it does now. Does nothing
+/// if the planned action is `ApplyObjects`, which writes the budget anyway.
 async fn update_budget(
     operator: &Operator,
     executor: &ActionExecutor<'_>,
@@ -279,10 +282,12 @@ async fn repair(
     operator.with_cache(cluster, |cache| cache.stable = None);
     let Some(desired) = desired.filter(|_| nodes.credentials.is_some()) else { return Ok(Applied::default()) };
     let mut plan = annulus_planner::plan_repair(desired, &snapshot.observed, failed.action.as_ref());
-    // The repair has looked further than the failed plan, so its reasons replace those of the same kind.
+    // Planning the repair has examined more than the failed plan did. Its reasons to wait therefore replace the
+    // failed plan's reasons with the same code.
     failed.waiting.retain(|reason| plan.waiting.iter().all(|newer| newer.code() != reason.code()));
     failed.waiting.append(&mut plan.waiting);
-    // The budget may have been written since the observation.
+    // Before an action, write the budget even if it seems unchanged: it may have been written since it was
+    // observed.
     let evictions = Evictions::during(plan.action.as_ref(), &snapshot.observed);
     if (evictions != snapshot.observed.evictions || plan.action.is_some())
         && let Err(error) = executor.allow_evictions(&evictions).await
@@ -296,8 +301,9 @@ async fn repair(
     Ok(applied)
 }
 
-/// Remembers the objects that the API server has rejected, and returns all current rejections as an error in the spec. A rejection
-/// that has failed its action is not remembered, because that action is retried.
+/// Remembers the objects that the API server has rejected, and returns all current rejections as an error in the
+/// spec. If a rejection has made the whole action fail, it is returned but not remembered, because that action is
+/// retried.
 fn record_rejections(operator: &Operator, executor: &ActionExecutor<'_>, writes: &Writes) -> Option<SpecError> {
     let ActionExecutor { cluster, desired_objects, .. } = *executor;
     let results = [&writes.planned, &writes.repaired];

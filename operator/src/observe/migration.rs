@@ -1,7 +1,8 @@
 //! Finds the volumes that are to be replaced because of the spec, and whether their replacements can be provisioned.
 //!
-//! Only an edit starts a change of the class or size. Without one, volumes may differ from the spec for good reasons: they were adopted,
-//! or expanded manually or automatically. `status.storage` records the settings in order to detect edits.
+//! Volumes are replaced for another class or size only after an edit of the spec. Without an edit, volumes may
+//! differ from the spec for good reasons: they were adopted, or expanded manually or automatically.
+//! `status.storage` records the settings in order to detect edits.
 
 mod check;
 mod check_volumes;
@@ -145,7 +146,7 @@ fn is_outdated(cluster: &KeyValueCluster, template: &VolumeSettings, sizes: &Siz
     template.storage_class_name != cluster.spec.storage.storage_class_name || !sizes.allow_new(template)
 }
 
-/// Lists the storage classes. The inner error says that the operator may not.
+/// Lists the storage classes. The inner result is an error if the operator has no permission to list them.
 async fn storage_classes(client: &Client) -> Result<Result<Vec<StorageClass>, String>, ObserveError> {
     let classes = Api::<StorageClass>::all(client.clone()).list(&ListParams::default()).await;
     match classes.map_err(read_error("StorageClasses")) {
@@ -172,7 +173,8 @@ fn replaced(cluster: &KeyValueCluster, volumes: &[Volume], claims: &[PersistentV
     volumes.iter().filter(is_replaced).map(|volume| volume.ordinal).collect()
 }
 
-/// Whether an edit has raised the size above that of a volume whose class cannot expand it.
+/// Whether an edit has raised `spec.storage.size` above the size of a volume whose storage class does not allow
+/// expansion.
 async fn is_growing(
     client: &Client,
     cluster: &KeyValueCluster,
@@ -207,7 +209,8 @@ enum ClaimState {
     Exempt,
 }
 
-/// Adds the outdated volumes to `observed`, or to `status` if they are not needed now.
+/// Finds the volumes that must be replaced for their class or size. Adds the ones that are needed now to
+/// `observed`. Records the others, which a scale-in has retained, in `status`.
 fn find_outdated(
     cluster: &KeyValueCluster,
     Observed { volumes, migration, .. }: &mut Observed,
@@ -218,7 +221,8 @@ fn find_outdated(
 ) {
     let set_created_at = stateful_set.and_then(ResourceExt::creation_timestamp).map(|at| at.0);
     let template_since = status.changing_since.as_ref().map(|since| since.0).max(set_created_at);
-    // If the edit was reverted, the volumes from before it stay, even if they differ from the spec.
+    // If the edit was reverted, keep the volumes that were created before the edit, even if they differ from the
+    // spec.
     let reverted = status
         .changing_from
         .as_ref()
@@ -265,7 +269,8 @@ fn is_moving(cluster: &KeyValueCluster, migration: &Migration) -> bool {
         || (storage.rebuilds_after_eviction() && !migration.evicted.is_empty())
 }
 
-/// Returns the status with the spec's current settings. An edit may [start](starts_change) a change, and any further edit restarts it.
+/// Returns the status with the spec's current settings. An edit of the spec may [start](starts_change) a change of
+/// the volumes. While a change is in progress, any further edit of these settings restarts the change.
 fn record_edit(
     cluster: &KeyValueCluster,
     requested: Option<&VolumeSettings>,
@@ -281,8 +286,9 @@ fn record_edit(
     let recorded = cluster.status.as_ref().and_then(|status| status.storage.clone());
     let mut previous =
         recorded.unwrap_or_else(|| StorageStatus { settings: settings.clone(), ..StorageStatus::default() });
-    // The `StatefulSet` reveals an edit that the status has missed. If the spec names no class, a webhook may have set the class in the
-    // template of an earlier release.
+    // Take the previous class from the `StatefulSet`, which reveals an edit that the status has missed. Do so only
+    // if the spec names a class. Otherwise a difference need not be an edit: a webhook may have set the class in a
+    // template that an earlier release created.
     if let (Some(requested), Some(_), None) = (requested, &settings.storage_class_name, &previous.changing_since)
         && previous.settings.storage_class_name == settings.storage_class_name
     {
@@ -306,7 +312,8 @@ fn record_edit(
     }
 }
 
-/// Whether the spec has another class than `before`, or has lowered a size below that of the volumes.
+/// Whether the spec names another class than `before`, or has lowered `size` or `maxSize` below the size of the
+/// volumes.
 fn starts_change(cluster: &KeyValueCluster, before: &VolumeSettings) -> bool {
     let storage = &cluster.spec.storage;
     let volume_size = cluster.status.as_ref().and_then(|status| status.volume_size.as_ref());
@@ -321,7 +328,8 @@ fn starts_change(cluster: &KeyValueCluster, before: &VolumeSettings) -> bool {
 
 /// Describes how a volume differs from the spec, if it does.
 fn difference(claim: &PersistentVolumeClaim, volume: &Volume, class: &str, sizes: &Sizes) -> Option<String> {
-    // A claim that names a volume but is still pending may be about to get its data back.
+    // Do not replace a claim that names a volume but is still pending, because it may be about to get its data
+    // back.
     if !volume.bound && claim.spec.as_ref().is_some_and(|spec| spec.volume_name.is_some()) {
         return None;
     }
@@ -337,7 +345,8 @@ fn difference(claim: &PersistentVolumeClaim, volume: &Volume, class: &str, sizes
 struct Sizes {
     min: u128,
     max: u128,
-    /// The size of a new volume. It keeps the automatic growth so far, up to the maximum.
+    /// The size of a new volume: the current size of the volumes, limited to the range from `min` to `max`. This
+    /// preserves any automatic growth.
     new: u128,
 }
 
@@ -355,7 +364,8 @@ impl Sizes {
         quantity::bytes(&template.size).is_some_and(|bytes| (self.new..=self.max).contains(&bytes))
     }
 
-    /// Providers round sizes up, and an expansion may be pending or have failed, so either size may be the one that matches.
+    /// Whether the spec allows a volume's size. Each bound may be met by either the requested or the actual size,
+    /// because providers round sizes up, and an expansion may be pending or have failed.
     fn allow(&self, requested_bytes: u128, actual_bytes: u128) -> bool {
         requested_bytes.max(actual_bytes) >= self.min && requested_bytes.min(actual_bytes) <= self.max
     }

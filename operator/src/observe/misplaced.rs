@@ -1,4 +1,5 @@
-//! Finds *misplaced* volumes: those that are local to a host on which the spec no longer lets pods run, and *cordoned* ones.
+//! Finds *misplaced* and *cordoned* volumes. A misplaced volume is local to a host on which the spec no longer
+//! lets pods run. A cordoned volume is local to a host that is cordoned or being removed.
 //!
 //! A zonal disk is never misplaced, because an autoscaler may add a suitable host to its zone once its pod is pending.
 
@@ -49,7 +50,8 @@ pub(super) async fn misplaced(
                 let Some(volume) = volumes.get_opt(name).await? else { return Ok(None) };
                 let mut hosts =
                     nodes.iter().filter(|node| can_mount(&volume, &node.name_any(), node.labels())).peekable();
-                // Without any such host, the volume is stranded instead.
+                // If the pod is unscheduled, its volume is misplaced only if some hosts can mount it, and the spec
+                // allows none of them. If no host can mount it, the volume is stranded instead.
                 let is_misplaced = !is_unscheduled
                     || hosts.peek().is_some()
                         && !hosts.any(|node| is_allowed(cluster, &node.name_any(), node.labels()));

@@ -311,7 +311,8 @@ async fn workload(
     Some(workload)
 }
 
-/// Returns the volumes in ordinal order, and the evicted ones unless the [check](stranded::check) has failed.
+/// Returns the volumes in ordinal order, and the host of each volume whose pod was evicted. The second value is
+/// `None` if the [check](stranded::check) for stranded volumes has failed.
 async fn volumes(
     client: &Client,
     cluster: &KeyValueCluster,

@@ -1,7 +1,8 @@
 //! Finds the pods whose DNS names are still [redirected](build::removed_names_slice) to the Service for clients.
 //!
-//! The operator withdraws a redirection before a new pod takes the name, but it may have lost the permission to do so. It then cannot read
-//! the `EndpointSlice` either, so `status.redirectedNames` records its contents.
+//! The operator withdraws a redirection before a new pod takes the name. A redirection remains if the operator has
+//! lost the permission to withdraw it. The operator then cannot read the `EndpointSlice` either, so
+//! `status.redirectedNames` records the names in that slice.
 
 use crate::build;
 use crate::crd::KeyValueCluster;
@@ -23,7 +24,8 @@ pub(super) async fn read(client: &Client, cluster: &KeyValueCluster) -> Vec<Stri
     }
 }
 
-/// Returns a reason if a pod that stays has one of the `redirected` names. A scale-in redirects a name before its pod stops.
+/// Returns a reason if a pod has one of the `redirected` names. Pods that are terminating or being scaled in do
+/// not count, because a scale-in redirects a name before its pod stops.
 pub(super) fn problem(cluster: &KeyValueCluster, pods: &[Pod], redirected: &[String]) -> Option<Reason> {
     let staying = pods.iter().filter(|pod| !pod.terminating && pod.ordinal < cluster.spec.replicas.unsigned_abs());
     let pods: Vec<String> = staying.map(|pod| pod.name.clone()).filter(|name| redirected.contains(name)).collect();

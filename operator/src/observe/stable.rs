@@ -76,8 +76,8 @@ impl StableObjects {
         Ok(Self { redirected_names, ..objects? })
     }
 
-    /// Returns a reason if the names of some `pods` are redirected. It confirms that with a new read, because a scale-out may just have
-    /// withdrawn the redirection.
+    /// Returns a reason if the names of some `pods` are redirected. Before it does, it rereads the redirected
+    /// names, because a scale-out may have withdrawn a redirection since they were cached.
     pub(super) async fn check_redirected_names(
         &mut self,
         client: &Client,

@@ -16,7 +16,7 @@ use dynamo::ring::DATA_LEVEL_ATOMIC;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use kube::ResourceExt;
 
-/// `status.waiting` has the others.
+/// Maximum number of causes in the message about an outage. `status.waiting` lists the remaining causes.
 const OUTAGE_CAUSES_MAX: usize = 3;
 
 /// A condition without its timestamp and generation.
@@ -201,7 +201,8 @@ fn are_enough_pods_ready(input: &StatusInput<'_>) -> bool {
 /// The `Progressing` condition: the operator is changing the cluster, or waiting for something that needs no manual action.
 fn progressing(input: &StatusInput<'_>) -> ConditionValue {
     let plan = input.plan;
-    // Once the advice for a lack of space has been followed, its outcome matters more.
+    // A lack of disk space is reported with advice on adding space. Once that advice has been followed, report the
+    // outcome instead of the lack of space.
     let is_remedied = input.makes_changes() || plan.waiting.iter().any(concerns_more_space);
     let is_current = |reason: &&Reason| {
         !is_remedied || !matches!(reason, Reason::DiskFull { .. } | Reason::DiskTooSmall { .. })
@@ -370,7 +371,7 @@ fn users(input: &StatusInput<'_>) -> ConditionValue {
 
 /// The `TenantsIsolated` condition: each tenant has its own keys and channels.
 fn tenants_isolated(input: &StatusInput<'_>) -> ConditionValue {
-    // Nodes that support no higher data level have version 0.6.0 or earlier.
+    // A node that supports no data level above `DATA_LEVEL_ATOMIC` runs version 0.6.0 or earlier.
     let outdated = input
         .observed
         .pods

@@ -4,9 +4,11 @@
 //! only a prefix. Two entries of different tenants *compete* if some key matches both their prefixes. An entry may not use the databases
 //! that a competitor claims. If both claim a database, neither gets it, because it may already hold the keys of either.
 //!
-//! These rules apply among entries of equal *seniority*. An entry that `status.tenants` records for a database *holds* it, and keeps
-//! it against a competitor that is new or has changed. A new entry *waits* until it can get all that it claims, and affects nobody
-//! meanwhile. [`handover`] updates that record, and releases the databases that a holder neither claims nor uses.
+//! These rules apply among entries of equal *seniority*. An entry *holds* a database if `status.tenants` records
+//! that database for the entry. A holder is senior: it keeps the database even if a new or changed competitor
+//! claims it. A new entry *waits* until it can get all the databases that it claims, and affects no other entry
+//! meanwhile. [`handover`] updates `status.tenants`, and releases the databases that a holder neither claims nor
+//! uses.
 
 pub mod handover;
 
@@ -114,7 +116,8 @@ pub(super) struct Grant<'a> {
     /// Whether the entry has `databases`.
     pub lists_databases: bool,
     pub databases: BTreeSet<i32>,
-    /// Why the entry's lowest claimed database is not among `databases`. Applications use that one by default.
+    /// The reason why `databases` lacks the lowest database that the entry claims. Applications use that database
+    /// by default.
     pub problem: Option<TenantProblem>,
 }
 
@@ -144,7 +147,8 @@ pub(super) fn grant<'a>(cluster: &'a KeyValueCluster, namespace: &str) -> Option
     })
 }
 
-/// Returns the databases that no competitor withholds from an entry, including those that it is releasing.
+/// Returns the databases that an entry wants and that no competitor withholds from it. The result includes the
+/// databases that the entry is releasing.
 fn assigned_databases(cluster: &KeyValueCluster, entry: &UserNamespace) -> BTreeSet<i32> {
     let competitors: Vec<&UserNamespace> =
         competitors(cluster, entry).filter(|other| !is_waiting(cluster, other)).collect();
@@ -296,9 +300,10 @@ fn is_waiting(cluster: &KeyValueCluster, entry: &UserNamespace) -> bool {
 fn withholds(competitor: &UserNamespace, entry: &UserNamespace, database: i32) -> bool {
     let is_claimed = claims(competitor).contains(&database);
     match empty_restriction(competitor) {
-        // This mistake must not lock another tenant out of its own databases.
+        // The competitor's empty restriction is a mistake in the spec. It must not lock another tenant out of the
+        // databases which that tenant claims.
         Some(_) => is_claimed && !claims(entry).contains(&database),
-        // No database separates two entries that list none.
+        // If neither entry lists databases, no database separates them, so the competitor withholds all databases.
         None => is_claimed || (entry.databases.is_none() && competitor.databases.is_none()),
     }
 }

@@ -1,7 +1,9 @@
-//! Observes whether a node could start on a new volume. The scheduler decides that, by running the pod of a Job.
+//! Observes whether a node could start on a new volume. To find out, the operator creates a Job, the *check*, and
+//! lets the scheduler try to run its pod.
 //!
-//! With a provisioner, the pod mounts a temporary volume. Without one, it would use up one of the volumes that an administrator has
-//! prepared, so it only has to run where one of them is available.
+//! If the storage class has a provisioner, the pod mounts a temporary volume. Otherwise the pod mounts no volume,
+//! because it would use up one of the volumes that an administrator has prepared. It then only has to run on a
+//! host where a prepared volume is available.
 
 use super::check_volumes::{self, CheckVolume, all_volumes};
 use super::{TargetClass, is_moving};
@@ -26,7 +28,8 @@ use kube::{Api, Client, ResourceExt};
 const FAILING_AFTER_SECONDS: u64 = 120;
 const NO_PROVISIONER: &str = "kubernetes.io/no-provisioner";
 
-/// Returns what the check must prove. If it cannot run now, sets its state in `observed` instead. `class` is an error if it cannot pass.
+/// Returns what the check must prove. If the check cannot run now, returns `None`, and sets the check's state in
+/// `observed`. `class` is the storage class of new volumes, or the reason why no check can pass.
 pub(super) async fn successor(
     client: &Client,
     cluster: &KeyValueCluster,
@@ -50,7 +53,8 @@ pub(super) async fn successor(
             return Ok(None);
         }
     };
-    // The default image matters only to a cluster without a ring, which avoids nothing.
+    // Validate without the default image. That image matters only to a cluster without a ring, and such a cluster
+    // has no places to avoid.
     let desired = validate(cluster, None).ok();
     let crowded = desired.as_ref().map(|desired| places_to_avoid(desired, observed)).unwrap_or_default();
     let next = desired.as_ref().and_then(|desired| next_to_replace(desired, observed));
@@ -75,8 +79,8 @@ pub(super) async fn successor(
     }))
 }
 
-/// Sets the state of the check for `successor` in `observed`. Records the name of the check's Job in `status`, as long as one is needed
-/// or exists. Returns the retained volumes of checks.
+/// Sets the state of the check for `successor` in `observed`. Records the name of the check's Job in `status`, as
+/// long as a Job is needed or exists. Returns the retained volumes that checks have used.
 pub(super) async fn observe(
     client: &Client,
     cluster: &KeyValueCluster,
@@ -94,7 +98,8 @@ pub(super) async fn observe(
         .partition(|job| job.metadata.name == name);
     let is_provisioned = successor.is_some_and(|next| matches!(next.volume, NewVolume::Provisioned { .. }));
     let will_retain = is_provisioned && !observed.migration.has_disposable_volumes;
-    // The list of all volumes is long, so it is read only if needed. An obsolete Job may have used another class.
+    // The list of all volumes is long, so read it only if a check may leave or have left a retained volume. That
+    // includes an obsolete Job, because it may have used another storage class.
     let retained = match will_retain || !obsolete.is_empty() || !status.check_volumes.is_empty() {
         true => check_volumes::observe(client, cluster, status).await?,
         false => Ok(Vec::new()),
@@ -226,7 +231,8 @@ async fn job_state(client: &Client, job: &Job, observed: &Observed) -> Result<Op
     Ok(Some(VolumeCheck::Failing(format!("Job {name} has not found a place for one{why}"))))
 }
 
-/// Returns the outcome of a Job, and its age in seconds. That of a success counts from its end.
+/// Returns the outcome of a Job, and the age of that outcome in seconds. The age counts from the Job's end if it
+/// has succeeded, and otherwise from its creation.
 fn outcome(job: &Job, exit: Option<&ContainerStateTerminated>, now: Timestamp) -> (CheckOutcome, u64) {
     let status = job.status.clone().unwrap_or_default();
     let (outcome, since) = match exit {

@@ -1,5 +1,6 @@
-//! Finds the `PersistentVolumes` that checks have used, and that have the reclaim policy `Retain`. Such a volume outlives its Job, and
-//! takes up the capacity that the check has found for a node.
+//! Finds the `PersistentVolumes` that volume checks have used, and that have the reclaim policy `Retain`. Such a
+//! volume outlives the check's Job. It then occupies the free capacity that the check has found, and that a node's
+//! new volume needs.
 
 use crate::build;
 use crate::crd::{KeyValueCluster, StorageStatus};
@@ -23,7 +24,7 @@ pub struct CheckVolume {
     pub is_provisioned_for_claim: bool,
 }
 
-/// Lists all `PersistentVolumes`. The inner error says that the operator may not.
+/// Lists all `PersistentVolumes`. The inner result is an error if the operator has no permission to list them.
 pub(super) async fn all_volumes(client: &Client) -> Result<Result<Vec<PersistentVolume>, String>, ObserveError> {
     let listed = Api::<PersistentVolume>::all(client.clone()).list(&ListParams::default()).await;
     match listed.map_err(read_error("PersistentVolumes")) {
@@ -32,8 +33,8 @@ pub(super) async fn all_volumes(client: &Client) -> Result<Result<Vec<Persistent
     }
 }
 
-/// Returns the retained volumes of the cluster's checks, and records their names in `status`. The inner error says that the operator may
-/// not list them.
+/// Returns the retained volumes of the cluster's checks, and records their names in `status`. The inner result is
+/// an error if the operator has no permission to list volumes.
 pub(super) async fn observe(
     client: &Client,
     cluster: &KeyValueCluster,
@@ -53,7 +54,8 @@ fn check_volume(cluster: &KeyValueCluster, volume: &PersistentVolume) -> Option<
     let claim = spec.claim_ref.as_ref().filter(|claim| claim.namespace == cluster.namespace())?;
     let claim_name = claim.name.clone().filter(|name| build::is_volume_check_claim(cluster, name))?;
     let name = volume.name_any();
-    // A provisioner names a volume after the UID of its claim, which nobody knows before that claim exists.
+    // A provisioner names a volume after the UID of its claim. A volume that existed before the claim cannot have
+    // that name, because the UID was not known yet.
     let is_provisioned_for_claim = claim.uid.as_ref().is_some_and(|uid| name.ends_with(&format!("-{uid}")));
     (spec.persistent_volume_reclaim_policy.as_deref() == Some("Retain")).then(|| CheckVolume {
         name,

@@ -93,8 +93,8 @@ fn placement_remedy(input: &StatusInput<'_>, ring: &Ring, domain: Domain) -> Str
     }
 }
 
-/// The `Balanced` condition: sharing hosts or zones makes no node store over a tenth more than its weight implies. The fullest node
-/// limits the cluster's capacity.
+/// The `Balanced` condition. It is false if pods share hosts or zones so unevenly that a node stores over 10% more
+/// than its weight implies. That matters because the fullest node limits the cluster's capacity.
 pub(super) fn balanced(input: &StatusInput<'_>) -> ConditionValue {
     let condition = |is_true, reason, message| ConditionValue { type_: "Balanced", is_true, reason, message };
     let Some(ring) = input.ring else { return condition(false, "NoRing", "there is no usable ring".to_owned()) };
@@ -104,7 +104,7 @@ pub(super) fn balanced(input: &StatusInput<'_>) -> ConditionValue {
     let members: Vec<_> = ring.members.iter().filter(|member| member.state != MemberState::Leaving).collect();
     let weights: usize = members.iter().map(|member| member.weight as usize).sum();
     let loads = members.iter().filter_map(|member| Some((member, *loads.get(&member.index)?)));
-    // Whole partitions cannot be shared more evenly than to within n.
+    // Tolerate n extra partitions, because whole partitions cannot be distributed more evenly than that.
     let overloaded = loads.filter(|(member, load)| {
         10 * load.saturating_sub(n) * weights > 11 * n * partitions * member.weight as usize
     });
