@@ -50,7 +50,8 @@ fn durable_when_acknowledged(shared: &Shared, op: &Op) {
     let lost = shared.disks_lost.load(Ordering::Relaxed).saturating_sub(op.disks_lost) as usize;
     let disks = shared.contexts_on_disks(&op.key);
     let Some(copies) = count_copies(shared, op, &disks).filter(|copies| copies + lost < w) else {
-        // The copies may be hints of a failed attempt, which do not count for `lists_hold_writes`.
+        // The write needs no more copies, but some may be hints of a failed attempt. `lists_hold_writes` does not
+        // count hints, so if too few replicas have the write, record any write that has superseded it there.
         if op.strict
             && let Some(view) = shared.view()
             && let Some(placement) = view.placement(view.partition(view.token(&op.key)))
@@ -69,8 +70,9 @@ fn durable_when_acknowledged(shared: &Shared, op: &Op) {
     shared.report_violation("durable-when-acknowledged", message);
 }
 
-/// A retried overwrite is not stored again if a concurrent write has superseded it. That write must be on `needed` disks instead.
-/// Returns whether there is such a write.
+/// Looks for a concurrent write that has superseded the overwrite `op`, records it in the oracle, and returns
+/// whether there is one. A retried overwrite is not stored again once it has been superseded, so the superseding
+/// write must be on `needed` disks instead.
 fn record_superseding_write(shared: &Shared, op: &Op, disks: &[Vec<Context>], needed: usize) -> bool {
     if op.kind != Kind::Overwrite || !has_concurrent_write(op, shared.history.lock().iter()) {
         return false;
@@ -152,7 +154,8 @@ pub fn new_timestamp(shared: &Shared, node: usize, timestamp: u64) {
     let highest_of = |node| shared.wall_ms(node).max(shared.highest_wall_ms(node));
     let mut clocks: [u64; NODES_MAX] = std::array::from_fn(highest_of);
     clocks.sort_unstable();
-    // A guarded clock follows a majority, which has at least two nodes.
+    // With clock guarding, a node may adopt the time of a majority. A majority has at least two nodes, so the
+    // second-highest clock is allowed too.
     let highest = highest_of(node).max(if shared.scenario.guards_clock { clocks[NODES_MAX - 2] } else { 0 });
     let limit = highest + CLOCK_SLACK_MS;
     if issued_ms > limit {
@@ -375,7 +378,8 @@ fn siblings_are_correct(shared: &Shared, ops: &[&Op], object: &Object) {
             let message = format!("{} was acknowledged and is gone; the key's events: {events:?}", describe(op));
             shared.report_violation("no-write-lost", message);
         }
-        // A put may be hidden only by a later overwrite that could reach no replica.
+        // An acknowledged put must be visible. The only exception is a later overwrite whose coordinator could
+        // reach no replica, which may hide the put.
         let is_hidden = |(dot, value)| {
             dots.contains(&dot)
                 && object.current_siblings().all(|current| current != value)

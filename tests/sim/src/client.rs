@@ -52,7 +52,8 @@ pub struct Client {
     views: BTreeMap<Bytes, View>,
 }
 
-/// A context, and the values that its client was shown with it or has written itself.
+/// A context, and the values that the client knows: those that it has read with the context, or has written
+/// itself.
 #[derive(Clone, Default)]
 struct View {
     context: Context,
@@ -317,7 +318,7 @@ impl Client {
     async fn send_resp(&mut self, id: OpId, request: &Request) -> Response {
         let (key, context) = (&request.key, request.context());
         let value = payload(id, self.rng.random_range(0..PADDING_BYTES_LIMIT));
-        // Without a wildcard, `KEYS` need not scan.
+        // Put a wildcard into the pattern, because `KEYS` would otherwise not need to scan.
         let pattern = [b"[k]", &key[1..]].concat();
         let arguments: &[&[u8]] = match (request.route, request.kind) {
             (Route::RedisKeys, _) => &[b"KEYS", &pattern],

@@ -26,7 +26,8 @@ pub struct Bug {
     pub guarantee: &'static str,
     /// A fixed sequence of requests and faults that triggers the bug. `None` if random faults are likely to trigger it.
     pub scripted: Option<ScriptedScenario>,
-    /// Where the search starts. For a rare bug, a seed that has found it saves time until the histories change.
+    /// The seed at which the search for the bug starts. For a rare bug, this is a seed that is known to find it.
+    /// That saves time, until a code change alters the history that the seed produces.
     first_seed: u64,
 }
 

@@ -56,7 +56,8 @@ pub struct Op {
     pub key: Bytes,
     /// The context sent with a write.
     pub sent_context: Option<Context>,
-    /// The values that the client was shown with that context, or has written itself. `None` in scripted scenarios.
+    /// The values that the client has read with `sent_context`, or has written itself. `None` in scripted
+    /// scenarios.
     pub shown: Option<BTreeSet<OpId>>,
     /// Whether it was sent over the Redis protocol (RESP).
     pub is_resp: bool,

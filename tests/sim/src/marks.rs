@@ -1,4 +1,5 @@
-//! Counts the marks on slow nodes that are set and cleared in a run, from the nodes' log.
+//! Counts how often nodes mark a peer as slow in a run, and how often they clear such a mark. The counts come from
+//! the nodes' log.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};

@@ -26,7 +26,7 @@ const THINK_TIME_FACTOR: u32 = 4;
 const PREFIXES: [&str; 9] =
     ["LOADING", "OVERLOADED", "TRYAGAIN", "DISKFULL", "READONLY", "CROSSSLOT", "WRONGTYPE", "EXECABORT", "ERR"];
 const TOOK_EFFECT: &str = "took effect";
-/// Sets its keys. If it has an argument, it fails after that many of them.
+/// A script that sets its keys. With an argument N, it fails after it has set N keys.
 const SCRIPT: &str = "for index, key in ipairs(KEYS) do \
                         if index - 1 == tonumber(ARGV[1]) then error('deliberately') end \
                         redis.call('SET', key, 1) \

@@ -143,7 +143,8 @@ pub fn find_planted_bugs(seeds_max: usize, name_filter: &str, jobs: usize) -> an
 /// Returns the checker that detects a bug with this seed, if any does. Fails if the seed has a violation even without the bug.
 fn detecting_checker(seed: u64, bug: &Bug) -> anyhow::Result<Option<String>> {
     let findings = run_one(seed, bug.scripted, Some(bug))?.findings;
-    // A bug may keep a scripted scenario from reaching its situation. That says nothing about the checkers.
+    // Ignore `run-terminates`. A bug may keep a scripted scenario from reaching its intended situation, and that
+    // failure does not show that a checker detects the bug.
     let mut checkers = findings.into_iter().map(|(checker, _)| checker);
     let Some(checker) = checkers.find(|checker| checker != "run-terminates") else { return Ok(None) };
     anyhow::ensure!(

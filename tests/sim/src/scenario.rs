@@ -168,7 +168,8 @@ pub enum Fault {
     Stutter,
     /// One system clock is far ahead or behind for a while, which must have no effect.
     ClockStep,
-    /// The messages between a node and all its peers, or one of them, take slightly longer. The nodes set marks.
+    /// The messages between a node and all its peers, or one of them, take slightly longer. The nodes then mark
+    /// the affected peers as slow.
     SlowLinks,
 }
 
@@ -290,7 +291,8 @@ impl Scenario {
     #[must_use]
     pub fn from_seed(seed: u64) -> Self {
         let mut scenario = Self { guards_clock: seed % 3 != 1, ..Self::with_unguarded_clocks(seed) };
-        // With a victim, the latency of writes is checked against the time to detect a node that is down.
+        // Add no sick nodes to a scenario with a victim, because it checks the latency of writes against the time
+        // to detect a node that is down.
         if seed.is_multiple_of(3) && scenario.victim.is_none() {
             scenario.add_sickness();
         }
@@ -356,7 +358,8 @@ impl Scenario {
         scenario
     }
 
-    /// Whether there are publishers and subscribers. Their messages keep all links busy, which would hide the faults of idle ones.
+    /// Whether the run has publishers and subscribers. Only some runs do, because their messages keep all links
+    /// busy, which would hide the faults of idle links.
     #[must_use]
     pub fn has_subscribers(&self) -> bool {
         [2, 4, 6, 8, 9, 11].contains(&(self.seed % 16))
@@ -379,13 +382,14 @@ impl Scenario {
         }
     }
 
-    /// Makes more than half of the faults those of sick nodes.
+    /// Adds the faults of sick nodes, with weights that make them more than half of all faults.
     fn add_sickness(&mut self) {
         self.has_sick_nodes = true;
         // Skewed clocks could form a wrong majority.
         self.faults.retain(|(fault, _)| *fault != Fault::ClockSkew);
         let weight = self.faults.iter().map(|(_, weight)| weight).sum::<u32>() / 8 + 1;
-        // Steps are often not possible, and slow links often end before they are marked, so both are tried more often.
+        // Clock steps are often not possible, and slow links often recover before a node marks them as slow. Both
+        // faults therefore get a higher weight.
         let is_frequent = |fault| matches!(fault, Fault::ClockStep | Fault::SlowLinks);
         self.faults.extend(SICKNESS.map(|fault| (fault, if is_frequent(fault) { 4 * weight } else { weight })));
         // A node that ignores its system clock relies on its monotonic clock to order plain writes.

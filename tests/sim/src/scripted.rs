@@ -76,7 +76,8 @@ pub enum ScriptedScenario {
     SupersededWrite,
     /// Keys expire while a node is down, one of them only by a wrong clock, and one only on a stale replica.
     ExpiryDuringOutage,
-    /// A node that publishes crashes twice: first without debts, and then while one node lacks its messages.
+    /// A node that publishes messages crashes twice: first when all nodes have its messages, and then while one
+    /// node lacks them.
     CrashOfPublisher,
     /// Half of the disks are full, so commands with several keys fail for some of them.
     PartialWrites,

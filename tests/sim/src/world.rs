@@ -94,7 +94,8 @@ pub fn run(scenario: Scenario, verbose: bool) -> Outcome {
     if failures.remove(&Invariant::NoPanic).is_some() {
         shared.report_violation("no-panic", String::from("a task has panicked"));
     }
-    // A planted bug must be found by a checker of what clients see.
+    // With a planted bug, ignore the nodes' own invariants. The bug must be found by a checker of what clients
+    // see.
     if std::env::var_os("ANNULUS_PLANTED").is_none() {
         for (invariant, failures) in failures {
             shared.report_violation("invariants-hold", format!("{invariant:?} has failed {failures} times"));

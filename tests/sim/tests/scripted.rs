@@ -1,7 +1,7 @@
 //! Runs each scripted scenario, a fixed sequence of requests and faults, in the simulator, and checks that no invariant is violated.
 //!
-//! While it moves, it has an old and a new preference *list* of replicas. Once reads use the new list, the old list is *retiring*: it
-//! only receives writes.
+//! While a partition moves, it has an old and a new preference *list* of replicas. Once reads use the new list,
+//! the old list is *retiring*: it only receives writes.
 //!
 //! In a transaction across hash slots, each slot other than the home slot first stores its writes as an *intent*. The home slot's
 //! *commit record* then decides whether the intents are applied.

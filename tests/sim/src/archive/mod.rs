@@ -43,7 +43,8 @@ pub(crate) struct ArchiveRun<'a> {
 }
 
 impl<'a> ArchiveRun<'a> {
-    /// Runs a script, and checks every segment up to a recovery point after its end.
+    /// Runs a script. Then waits for a recovery point from after the script's end, so that every segment up to
+    /// that point is checked.
     pub(crate) async fn check(harness: &'a Harness, script: impl AsyncFnOnce(&Self) -> Result<()>) -> Result<()> {
         let (shared, bucket, checker) = (&harness.shared, Location::in_memory(), Arc::<Checker>::default());
         let _checking = AbortOnDropHandle::new(spawn_local(checker.clone().run(shared.clone(), bucket.clone())));
@@ -82,7 +83,7 @@ impl<'a> ArchiveRun<'a> {
         self.archiver.lock().take();
     }
 
-    /// Waits until a recovery point from after this call has been checked.
+    /// Waits until the checker has verified a recovery point that is later than this call.
     async fn wait_for_point(&self) -> Result<()> {
         let now_ms = self.shared.true_wall_ms();
         let waited = self.harness.wait_until("there is a new recovery point", || {

@@ -12,7 +12,7 @@ use std::time::Duration;
 /// A stuttering node is alternately frozen and running for these times.
 pub(super) const STUTTER_FROZEN: Duration = Duration::from_millis(500);
 const STUTTER_RUNNING: Duration = Duration::from_millis(50);
-/// The last delay is a hang, which lasts until the fault ends.
+/// The possible delays of a slow commit. The last one is a hang, which lasts until the fault ends.
 const COMMIT_DELAYS: [Duration; 4] =
     [Duration::from_millis(30), Duration::from_millis(100), Duration::from_secs(1), Duration::MAX];
 /// How much longer than any other message a message on a slow link takes.
@@ -52,7 +52,8 @@ impl Nemesis {
                 return Some((Sickness::NoConnect(node), name));
             }
             Fault::CutLink if node != peer => {
-                // A stream that has lost a packet stays broken, which would overlap with the next fault.
+                // If faults must not overlap, hold the packets instead of dropping them. A stream that has lost a
+                // packet stays broken, which would overlap with the next fault.
                 let effect = if self.shared.scenario.one_fault_at_a_time { Effect::Hold } else { Effect::Cut };
                 self.affect_between(id, effect, &[node], &[peer]);
                 return Some((Sickness::Links, format!("{name} ({})", host::name(peer))));
@@ -70,7 +71,8 @@ impl Nemesis {
                 return Some((Sickness::Stutter { node, toggles_left: 2 * self.rng.random_range(2..12) }, name));
             }
             Fault::ClockStep => {
-                // Steps differ, so that a slow vote does not find a majority in two successive faults.
+                // Give each fault a step of a different size. Otherwise a slow clock vote that spans two
+                // successive faults could find a majority for the wrong time.
                 let size_ms = *pick(&mut self.rng, &CLOCK_STEPS_MS) + i64::from(id) * 10_000;
                 let step_ms = size_ms * *pick(&mut self.rng, &[-1, 1]);
                 self.shared.clock_steps.lock().try_step(node, step_ms).then_some(())?;
