@@ -295,7 +295,7 @@ fn read_of_an_oversized_key_is_an_error() {
         ScanRange { after: Some(long.clone()), ..ScanRange::everything() },
     ];
     for engine in [&fjall as &dyn Engine, &MemoryEngine::new()] {
-        // An empty tree is not searched.
+        // Store a key first, because the engine does not search an empty tree.
         engine.commit(&[Mutation::Put { space: Keyspace::Data, key: key(1, 1), value: Bytes::new() }]).unwrap();
         assert_eq!(engine.get(Keyspace::Data, &long).err(), error);
         for range in &ranges {

@@ -224,7 +224,8 @@ fn parts_of_the_replica_depend_only_on_lower_layers() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A `Table` is private to its owner, and only it keeps pending writes and summaries consistent. No other code may commit to its keyspace.
+/// A `Table` is private to its owner. Only the table keeps pending writes and summaries consistent, so no other
+/// code may commit to its keyspace.
 #[test]
 fn only_their_owners_write_objects_hints_and_records() -> anyhow::Result<()> {
     let all = [sources("../crates/replication/src")?, sources("../node/src")?].concat();

@@ -15,9 +15,12 @@ const LOCKED_TIME: Duration = Duration::from_millis(3500);
 /// Long enough for a transaction to take its locks.
 pub(crate) const HEAD_START: Duration = Duration::from_secs(1);
 
-/// Returns a script that locks `keys` for `time`, and then executes `body`. It stands in for a large transaction, whose duration would
-/// depend on the machine. Each run reads a new key with the next of the hash `tags`, which makes the leader run the script again.
-/// The key's name comes from `TIME`. The leader stops such a script after about 160 runs, so each run lasts a 150th of `time`.
+/// Returns a script that locks `keys` for `time`, and then executes `body`. It stands in for a large transaction,
+/// whose duration would depend on the machine.
+///
+/// The script waits by making the leader run it again and again. Each run reads a new, undeclared key, which
+/// causes the next run. The key's name comes from `TIME`, and has one of the hash `tags`. The leader stops such a
+/// script after about 160 runs, so each run lasts a 150th of `time`.
 pub(crate) fn slow_script(keys: &[String], tags: &[String], time: Duration, body: &str) -> redis::Cmd {
     const WAIT: &str = "
         local now = redis.call('TIME')
@@ -25,7 +28,8 @@ pub(crate) fn slow_script(keys: &[String], tags: &[String], time: Duration, body
             while os.clock() < run_seconds do end
             return redis.call('GET', '{' .. ARGV[2 + now[2] % (#ARGV - 1)] .. '}' .. now[1] .. ':' .. now[2])
         end";
-    // A transaction that declares only one slot is optimistic: it would run again after a conflict.
+    // Also declare the tags as keys. A transaction that declares only one slot is optimistic: it would run again
+    // after a conflict.
     let keys = [keys, tags].concat();
     let until = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default() + time;
     let script = format!("local run_seconds = {} {WAIT} {body}", time.as_secs_f64() / 150.0);

@@ -12,7 +12,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::time::Duration;
 
-/// The ways to pass a file to `convert-rdb`, as shell commands. Only the last cannot read it twice.
+/// The ways to pass a file to `convert-rdb`, as shell commands. Only the last one uses a pipe, from which the file
+/// cannot be read twice.
 const CONVERSIONS: [&str; 3] =
     [r#""$0" convert-rdb "$1""#, r#""$0" convert-rdb - < "$1""#, r#"gzip < "$1" | gunzip | "$0" convert-rdb -"#];
 

@@ -1,4 +1,5 @@
-//! Checks that the current version can restore the continuous archives of earlier releases, to each of their times.
+//! Checks that the current version can restore the continuous archives of earlier releases, up to each time whose
+//! contents were recorded.
 
 use super::contents::{self, Phase};
 use super::data::{USERS_TEXT, V0_7_0, V0_8_0, V0_9_0, V0_10_0, release_directory, unpack};

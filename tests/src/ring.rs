@@ -159,7 +159,8 @@ pub fn free_ports() -> anyhow::Result<u16> {
     const RESERVATIONS_MAX: usize = 10;
     static NEXT: AtomicU32 = AtomicU32::new(0);
     thread_local! {
-        /// A UDP socket reserves the TCP ports from its own number upward, until the test's thread ends.
+        /// Each UDP socket reserves the range of TCP ports that starts at the socket's own port number. The
+        /// reservations last until the test's thread ends.
         static RESERVATIONS: RefCell<Vec<UdpSocket>> = RefCell::default();
     }
     let is_free = |port: u16| TcpListener::bind(("127.0.0.1", port)).is_ok();

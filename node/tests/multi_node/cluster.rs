@@ -100,7 +100,8 @@ impl OperatorKeys {
 fn free_port() -> u16 {
     static NEXT: AtomicU16 = AtomicU16::new(0);
     thread_local! {
-        /// A UDP socket keeps tests in other processes from choosing the TCP port with its number.
+        /// Each UDP socket reserves the TCP port with the same number, so that tests in other processes do not
+        /// choose it.
         static RESERVATIONS: RefCell<Vec<UdpSocket>> = RefCell::default();
     }
     loop {

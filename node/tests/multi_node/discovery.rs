@@ -146,7 +146,7 @@ async fn script_that_follows_too_long_a_list_fails_alone() {
 
 #[tokio::test(start_paused = true)]
 async fn command_that_times_out_behind_a_large_script_is_known_to_have_written_nothing() {
-    // Its slots earn the script more time than other commands have.
+    // The script accesses many slots, so it gets a longer timeout than other commands.
     let script = format!("for slot = 0, 999 do redis.call('SET', '{{' .. slot .. '}}', 1) end {FOLLOW_LIST}");
     let ring = ring_with_list(1000, 16).await;
     ring.network.latency_ms.store(5, Relaxed);

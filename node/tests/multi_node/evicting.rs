@@ -152,8 +152,9 @@ async fn a_large_collection_is_evicted_entirely_and_newer_keys_remain() {
     cluster.stop().await;
 }
 
-/// Writes three times as many keys as fit, and keeps reading the first ones through one node. Returns how many of the keys that were
-/// read remain, and how many of the next ones. Those are never read, and have no expiry.
+/// Writes three times as many keys as fit, and keeps reading the first keys through one node. Returns two counts
+/// of remaining keys: among the keys that were read, and among the keys written next. The latter are never read,
+/// and have no expiry.
 async fn survivors_of_reads(order: EvictionOrder) -> [usize; 2] {
     const STEP: usize = CAPACITY / 10;
     let (mut cluster, mut client) = start_cache(order).await;

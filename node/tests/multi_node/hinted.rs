@@ -60,8 +60,8 @@ async fn hints_are_rarely_rescanned_and_are_delivered_when_the_node_returns() {
     cluster.stop().await;
 }
 
-/// Starts five nodes with a reserve of 8,000 bytes. The first `full` replicas of a key have `bytes_free`, and refuse its write. Returns the
-/// replicas too.
+/// Starts five nodes with a disk reserve of 8,000 bytes, and writes a key. The key's first `full` replicas have
+/// only `bytes_free` of free space, and refuse the write. Returns the ring and the key's replicas.
 async fn write_to_full_replicas(full: usize, bytes_free: u64) -> (VirtualRing, [usize; 3]) {
     let mut ring = VirtualRing::with_size(5, 16);
     ring.limits.disk_reserve_bytes = 8000;
@@ -118,7 +118,8 @@ async fn write_that_fails_on_full_disks_stays_out_of_their_reserves() {
     }
 }
 
-/// The operator may have replaced the volume with the other copy meanwhile.
+/// Delivering the hint to its target is not enough, because the operator may meanwhile have replaced the volume
+/// that had the other copy.
 #[tokio::test(start_paused = true)]
 async fn refused_hint_reaches_a_quorum_even_if_its_target_gets_space() {
     for is_restarted in [false, true] {
@@ -140,7 +141,8 @@ async fn refused_hint_reaches_a_quorum_even_if_its_target_gets_space() {
     }
 }
 
-/// The operator replaces that replica only after the hints for the others have been delivered.
+/// The hint must not wait, because the operator replaces the failed replica only after the hints for the other
+/// replicas have been delivered.
 #[tokio::test(start_paused = true)]
 async fn hint_from_before_a_restart_does_not_wait_for_a_failed_replica_that_every_quorum_needs() {
     let mut ring = VirtualRing::with_quorums(4, 16, Quorums { n: 3, r: 1, w: 3, sloppy: true });

@@ -54,7 +54,8 @@ fn with_long_key(call: &Call, long: &str, bytes: usize) -> calls::Arguments {
 async fn every_command_refuses_a_key_above_the_limit_and_writes_nothing() {
     for read_time in READ_TIMES {
         let ring = start(read_time).await;
-        // The encoding of another database takes five bytes of a key with a hash tag.
+        // Outside database 0, the limit for a key with a hash tag is five bytes lower, because the database is
+        // encoded in the key.
         for (node, database, bytes_max) in
             [(ring.replicas("tag")[0], 0, KEY_BYTES_MAX), (ring.outsider("tag"), 1, KEY_BYTES_MAX - 5)]
         {
@@ -203,7 +204,7 @@ async fn key_that_the_storage_engine_cannot_hold_is_refused() {
     let directory = tempfile::tempdir().unwrap();
     let (mut cluster, mut client) = start_on_disk(&directory).await;
     let expected = "-ERR key too large (70000 bytes, limit 65511); use a shorter key";
-    // These come first, because every read makes the node less cold.
+    // Send these commands first, while the node is still cold. Every read makes it less cold.
     for line in ["GET {}", "MGET k {}", "MSET k 1 {} 1"] {
         let arguments = words(&line.replace("{}", &padded("", 70_000)));
         assert_eq!(send(&mut client, Route::Alone, arguments).await, expected, "{line}");

@@ -8,7 +8,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tokio_util::task::AbortOnDropHandle;
 
-/// Runs `start` with an `element` for each number, which replaces `#` in it.
+/// Sends commands that consist of `start`, followed by one `element` for each number. In each element, the number
+/// replaces `#`.
 async fn fill(client: &mut MultiplexedConnection, start: &str, element: &str, numbers: Range<usize>) {
     for numbers in Vec::from_iter(numbers).chunks(10_000) {
         let elements = Vec::from_iter(numbers.iter().map(|number| element.replace('#', &number.to_string())));
@@ -16,7 +17,7 @@ async fn fill(client: &mut MultiplexedConnection, start: &str, element: &str, nu
     }
 }
 
-/// Starts a ring without caches and background work, so that the counts of a command are its own.
+/// Starts a ring without caches and background work, so that only the command under test affects the counters.
 async fn start_ring(nodes: usize, reply_bytes_max: usize) -> VirtualRing {
     let mut ring = VirtualRing::with_size(nodes, 16);
     ring.limits.object_cache_bytes_max = 0;
@@ -26,8 +27,8 @@ async fn start_ring(nodes: usize, reply_bytes_max: usize) -> VirtualRing {
     ring
 }
 
-/// A read that keeps finding changed pages falls back to a transaction. The limit is 16 times lower than the default, and so is the number
-/// of elements.
+/// A read that keeps finding changed pages falls back to a transaction. The test scales down both the reply size
+/// limit and the number of elements: the limit is a sixteenth of the default.
 #[tokio::test(start_paused = true)]
 #[ignore = "slow: make unit-system"]
 async fn long_reply_has_the_same_limit_while_another_client_writes_and_in_a_transaction() {

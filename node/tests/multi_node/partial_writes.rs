@@ -1,4 +1,5 @@
-//! An error whose prefix promises that nothing was written says so if a part of the request has taken effect.
+//! Some error prefixes promise that nothing was written. If a part of the request has nevertheless taken effect,
+//! the error message must say so.
 
 use super::calls::{self, Route, create_sample, send, to_text, words};
 use super::siblings::cut_off;
@@ -169,7 +170,7 @@ async fn failed_exec_says_whether_it_has_written() {
     for full in halves() {
         let ring = start().await;
         fill_disks(&ring, &full).await;
-        // `DBSIZE` divides the `EXEC`.
+        // `DBSIZE` splits the `EXEC` into parts.
         for first in ["PING", "DBSIZE", "SCRIPT HELP", "CONFIG SET slowlog-max-len 5"] {
             let reply = exec_with_full_disk(&ring, &full, &command(first)).await;
             assert!(reply.contains("-DISKFULL") && !reply.contains(TOOK_EFFECT), "{first}: {reply}");

@@ -87,10 +87,11 @@ async fn late_write_overwrites_only_the_transactions_of_the_next_six_seconds() {
     assert_eq!(query::<[u8; 2]>(&mut majority, "MGET {a}soon {a}later").await, [100, 1]);
 }
 
-/// A transaction that has run during the pause may have missed the write, and have a later timestamp.
+/// The write must not be acknowledged that late, because a transaction that has run during the pause may have
+/// missed the write, and may have a later timestamp.
 #[tokio::test(start_paused = true)]
 async fn write_that_has_its_quorum_only_after_its_lifetime_is_not_acknowledged() {
-    // The lifetime is six seconds. Its end is reserved for backdated tombstones and for skew.
+    // A write's lifetime is six seconds. The last part of it is a margin for backdated tombstones and clock skew.
     for (pause_ms, is_acknowledged) in [(4000, true), (5960, false), (7000, false)] {
         let mut ring = VirtualRing::with_quorums(3, 16, Quorums { n: 3, r: 3, w: 1, sloppy: true });
         ring.start().await;

@@ -108,7 +108,7 @@ impl Site {
         archiver
     }
 
-    /// Returns a time that restores all writes so far.
+    /// Returns a time such that a restore up to it includes all writes so far.
     async fn recovery_time(&self) -> u64 {
         sleep(3 * SECOND).await;
         let until_ms = self.ring.now_ms();

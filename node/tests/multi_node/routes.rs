@@ -180,7 +180,8 @@ async fn del_removes_a_sibling_that_a_later_deletion_or_expiry_hides() {
     assert_eq!(deleted, keys);
 }
 
-/// To Redis commands, such a key is missing. A command that does nothing on a missing key must not erase the sibling.
+/// Redis commands treat a key with only a hidden sibling as missing. A command that does nothing on a missing key
+/// must not erase the sibling.
 #[tokio::test(start_paused = true)]
 async fn only_deletions_and_overwrites_remove_a_hidden_sibling() {
     let ring = start().await;

@@ -89,7 +89,7 @@ async fn deletions_are_accepted_at_the_limit_and_do_not_accumulate() {
     assert_eq!(stored(&ring).sibling_count(), 4);
 }
 
-/// Concurrent puts on different nodes can leave such a key.
+/// Concurrent puts on different nodes can make a key this large.
 #[tokio::test(start_paused = true)]
 async fn key_of_77_mb_accepts_the_writes_that_do_not_enlarge_it() {
     let mut ring = VirtualRing::with_quorums(1, 16, Quorums { n: 1, r: 1, w: 1, sloppy: false });

@@ -161,7 +161,7 @@ async fn dead_node_makes_no_other_node_sick() {
     assert_eq!([ring.symptoms(1).await, ring.symptoms(2).await].concat(), [""; 0]);
 }
 
-/// This is the state at the start of scaling from one node to three, and at the end of scaling back.
+/// Only one node has data at the start of scaling from one node to three, and at the end of scaling back.
 #[tokio::test(start_paused = true)]
 async fn only_node_with_data_is_not_isolated() {
     let mut ring = VirtualRing::with_size(3, 64);
@@ -221,7 +221,7 @@ async fn deletion_does_not_wait_for_a_first_replica_that_stops_receiving() {
         sleep(SECOND / 50).await;
         ring.network.cut.send_replace(vec![[sender, first], [third, first]]);
     };
-    // The streams would be closed only after a second.
+    // The deletion must finish within a second, which is before the streams would be closed.
     let (deleted, ()) = tokio::join!(timeout(SECOND, query::<()>(&mut client, "DEL key")), fault);
     assert!(deleted.is_ok() && !query::<bool>(&mut client, "EXISTS key").await);
 }

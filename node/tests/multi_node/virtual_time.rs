@@ -85,7 +85,7 @@ pub struct Network {
     pub messages: AtomicU64,
     /// Number of bytes that were relayed between nodes.
     pub bytes: AtomicU64,
-    /// The same for each link, given as sender and receiver.
+    /// Number of bytes that were relayed on each link, by sender and receiver.
     pub bytes_by_link: Mutex<HashMap<[usize; 2], u64>>,
     /// The sender and the receiver of each gRPC connection that has been opened.
     pub grpc_connections: Mutex<Vec<[usize; 2]>>,

@@ -19,7 +19,8 @@ const RELEASED_INTERFACE: &str = include_str!("../../../tests/released/interface
 const URL: &str = "s3://backups/demo";
 const TIME: &str = "2026-03-01T12:00:00Z";
 
-/// Returns clusters that together cause every flag, each with the oldest version that it works with. Never raise a version.
+/// Returns clusters whose specs together make the operator use every flag. Each cluster comes with the oldest node
+/// version that its spec works with. Never raise one of these versions.
 fn clusters() -> Vec<(&'static str, KeyValueCluster)> {
     let specs = [
         ("0.2.0", json!({})),

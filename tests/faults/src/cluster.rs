@@ -87,7 +87,8 @@ pub enum Wrapper {
 /// One node.
 pub struct Node {
     name: String,
-    /// Its number of runtime threads. Nodes differ, because one thread selects another kind of runtime.
+    /// Its number of runtime threads. The number varies between nodes, because a node with a single thread uses
+    /// another kind of runtime.
     threads: usize,
     /// Its network.
     pub net: Rc<Net>,
@@ -419,7 +420,7 @@ impl Cluster {
         self.processes.ring.as_deref().context("no ring was published")
     }
 
-    /// Checks the logs, which unlike the metrics outlive the processes.
+    /// Checks the nodes' logs for failed invariants. Unlike the metrics, the logs outlive the processes.
     ///
     /// # Errors
     /// Fails if a node without a planted bug has reported a panic or another failed invariant.

@@ -1,4 +1,5 @@
-//! A source that refuses writes can be cut over. A source that refuses the copy ends it with a remedy.
+//! The cutover works even if the source refuses writes. If the source refuses the copy process itself, that
+//! process exits with an error that names a remedy.
 
 use super::connect;
 use super::deployments::{Cluster, MANUAL_LOGIN, create_manual_user, execute, info, query, scans};
@@ -41,7 +42,7 @@ fn source_at_maxmemory_is_cut_over() -> Result<()> {
 fn source_that_cannot_save_is_cut_over() -> Result<()> {
     cut_over_without_a_write("MISCONF", |source| {
         let (_, directory): (String, String) = query(source, "CONFIG GET dir")?;
-        // The server cannot replace a directory with its file.
+        // Make saving fail: the server cannot replace a directory with its RDB file.
         std::fs::create_dir_all(format!("{directory}/dump.rdb/occupied"))?;
         redis::cmd("CONFIG").arg(&["SET", "save", "3600 1"]).exec(&mut source.connect()?)?;
         execute(source, "BGSAVE")?;

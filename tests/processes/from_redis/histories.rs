@@ -31,7 +31,8 @@ trait Deployment {
     fn disturb(&mut self, random: &mut StdRng, writes: Writes) -> Result<()>;
 }
 
-/// Whether a failover may lose the last writes. It may not once the client has stopped, because the data is then final.
+/// Whether a failover may lose the last writes. Once the client has stopped, no write may be lost, because the
+/// data is then final.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Writes {
     MayBeLost,
@@ -166,7 +167,8 @@ fn migrate(deployment: &mut impl Deployment, url: &str, random: &mut StdRng) -> 
         let client_random = StdRng::from_rng(random);
         scope.spawn(|| keep_writing(router, client_random, &stop));
         let disturbed = (0..FAULTS).try_for_each(|_| {
-            // A comparison that is still running would repair most of what the fault causes.
+            // Usually wait until the copy's comparison has finished, because a running comparison would repair
+            // most of what the fault causes.
             if random.random_ratio(2, 3) {
                 copy.wait_for("all keys are equal")?;
             }

@@ -47,7 +47,8 @@ fn balanced_address_with_a_lagging_replica_loses_no_write() -> Result<()> {
     Ok(())
 }
 
-/// This request does not travel behind the primary's writes, because it is a signal.
+/// The cutover is requested with a signal, so the request does not follow the primary's writes through the
+/// replication stream.
 #[test]
 #[ignore = "needs redis-server: make unit-system"]
 fn cutover_waits_for_a_lagging_replica() -> Result<()> {
@@ -118,7 +119,8 @@ fn primary_with_a_private_address_is_found_behind_the_balancer() -> Result<()> {
     let message = CopyProcess::start(&balanced, &ring, &["--once"])?.succeed()?;
     ensure!(!message.contains("compares all keys"), "{message}");
 
-    // Without the primary, only the key shows that the replica has caught up. A message may have been sent to the replica.
+    // If the copy cannot reach the primary, only the key `annulus:switch` shows that the replica has caught up. A
+    // Pub/Sub message does not, because it may have been published on the replica.
     let mut copy = CopyProcess::start(&replica.url(), &ring, &["--anew"])?;
     copy.wait_for("all keys are equal")?;
     ensure!(query::<u8>(replica, "PUBLISH annulus:copy switch")? == 0, "the copy has received the message");

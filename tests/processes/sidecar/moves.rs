@@ -1,4 +1,5 @@
-//! What a connection has done stays true when its node restarts, and the sidecar moves it.
+//! When a node restarts, the sidecar moves its connections to another node. Everything that a connection has done
+//! stays in effect.
 
 use super::{Sidecar, WAIT_TIMEOUT, eventually, node_and_client_id, ring_and_sidecar};
 use annulus_tests::ring::{Ring, signal};
@@ -142,7 +143,7 @@ fn blocked_read_gets_the_first_entry_that_is_added_while_it_moves() -> anyhow::R
     };
     while !eventually("cannot list the clients", || is_blocked(&mut writer))? {}
     std::thread::sleep(Duration::from_millis(500));
-    // The sidecar cannot replay the read until the entry exists.
+    // Pause the sidecar, so that it cannot replay the read until the entry exists.
     let sidecar_pid = sidecar.process.id().cast_signed();
     let other_sidecar = Sidecar::start(&ring)?;
     signal(sidecar_pid, Signal::SIGSTOP)?;

@@ -1,4 +1,5 @@
-//! A sidecar leaves a node that is sick or slow, unless its application would notice, or it has no other node.
+//! A sidecar moves its connections away from a node that is sick or slow. A connection stays if the application
+//! would notice the move, or if the sidecar has no other node.
 
 use super::{Sidecar, WAIT_TIMEOUT, node_and_client_id, ring_and_sidecar};
 use annulus_tests::ring::signal;

@@ -1,5 +1,6 @@
-//! Values that reads hide stay hidden on every route, and hide nothing else: those that were flushed, have expired or have lost, also
-//! in the formats of lower data levels.
+//! Reads hide values that were flushed, have expired, or have lost to another write. Such values must stay hidden
+//! on every route of a backup and restore, and must not hide any other value. This also applies to the formats of
+//! lower data levels.
 
 use super::*;
 use annulus_redis::rdb::{self, File};
@@ -245,7 +246,7 @@ async fn every_route_exports_what_reads_return() {
     export_by_every_route(&histories(&ACTIONS), Hlc::default()).await;
 }
 
-/// Flush times need data level 4, so the actions of level 1 cannot follow one.
+/// Flush times need data level 4, so the actions of level 1 cannot follow a flush.
 #[tokio::test(start_paused = true)]
 #[ignore = "slow: make unit-system"]
 async fn every_route_exports_what_reads_return_after_a_flush() {

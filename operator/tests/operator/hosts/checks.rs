@@ -56,7 +56,8 @@ impl Checks {
         }
     }
 
-    /// Runs a pending Job if the check in `world` has found a place. Then replaces that check with what the operator would observe.
+    /// Runs a pending Job if the check in `world` has found a place for the new volume. Then sets the state of
+    /// that check to what the operator would observe.
     pub fn observe(&mut self, world: &mut World) {
         let has_place = world.migration.check == VolumeCheck::Passed;
         if let Some(job) = self.job.as_mut().filter(|job| job.outcome == CheckOutcome::Pending && has_place) {
@@ -122,7 +123,8 @@ fn action_that_keeps_failing_leaves_no_further_volume() {
     }
 }
 
-/// The volume of an earlier attempt, for example during a reboot, must not keep a node from being rebuilt.
+/// An earlier attempt of the check, for example during a reboot, may have left a volume. That volume must not keep
+/// a node from being rebuilt.
 #[test]
 fn retained_volume_blocks_the_check_for_an_edit_but_not_for_a_node_that_must_leave_its_host() {
     let edited = Migration { retained_check_volume: Some(String::from("pvc-1")), ..Migration::default() };
@@ -142,7 +144,8 @@ async fn random_failures_leave_at_most_one_volume_for_each_replacement() {
             disturb(&mut fleet);
             for _ in 0..fleet.world.rng.random_range(1..30) {
                 fleet.tick();
-                // The next replacement has its check before it starts.
+                // Allow one extra volume, because the check for the next replacement runs before that replacement
+                // starts.
                 let allowed = if role == Role::Reclaims { 1 } else { replacements(&fleet.world) + 1 };
                 assert!(checks(&mut fleet).retained.len() <= allowed, "{:?}", fleet.world.actions);
             }

@@ -107,7 +107,8 @@ impl Fleet {
         plan
     }
 
-    /// Checks that a pod that is stopped can start again, and that a node leaves a host that may return only for a spare one.
+    /// Checks two rules. A pod is restarted only if it can start again. A node is moved off a cordoned host, which
+    /// may return, only if there is a spare host.
     fn check(&self, action: &Action) {
         let (world, ordinal_of) = (&self.world, |pod: &str| self.world.desired.ordinal(pod).unwrap());
         let is_cordoned = |ordinal| self.hosts.get(&self.host_of(ordinal).unwrap()) == Some(&true);

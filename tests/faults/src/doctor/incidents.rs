@@ -138,7 +138,7 @@ impl Cause {
     async fn inject(self, ring: &Ring, keys: &Arc<Keys>, end: Instant) -> anyhow::Result<()> {
         let start_client = |command, interval_ms, keys: Arc<Keys>| {
             let client = Client { address: address(1), command, interval: Duration::from_millis(interval_ms) };
-            // It ends with the other clients.
+            // The client need not be awaited: it stops at `end`, like the other clients.
             drop(Load::start(std::iter::once(client), &keys, end));
         };
         let one_key = |tag: &str, bytes| Arc::new(Keys { tags: vec![tag.to_owned()], ..Keys::new(0, bytes) });

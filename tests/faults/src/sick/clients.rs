@@ -76,7 +76,8 @@ pub struct Request {
     pub error: Option<RedisError>,
 }
 
-/// The requests for one key. Each write raises the key's value to at most their total number.
+/// The numbers of acknowledged and failed requests for one key. Each write raises the key's value, but never above
+/// the total number of requests.
 #[derive(Clone, Copy, Default)]
 struct Tally {
     acknowledged: u64,

@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, sleep_until};
 
-/// The delay with which the shim fails a call.
+/// The special delay value that makes the shim fail a call instead of delaying it.
 const EIO: i64 = -1;
 
 /// All faults, by name.
@@ -74,7 +74,8 @@ impl Fault {
         matches!(self, Self::Sync { delay_ms: EIO } | Self::Read { delay_ms: EIO })
     }
 
-    /// Starts the fault, and returns when it needs no further action. Only a stutter ends after `duration`.
+    /// Starts the fault, and returns when it needs no further action. A stutter ends after `duration`. The other
+    /// faults remain in effect.
     pub async fn inject(self, ring: &Ring, mut faulty: Range<u16>, duration: Duration) -> anyhow::Result<()> {
         let (started, first) = (Instant::now(), faulty.start);
         let cut_one_link = |node| ring.cut_link(node, node - first);

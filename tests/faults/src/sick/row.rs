@@ -148,7 +148,7 @@ impl Row {
         probed.transpose()?;
         if let Some(mut probe) = probe {
             probe.run_round().await?;
-            // The correction is a step too.
+            // Correcting the clock is another clock step, so probe again afterwards.
             ring.set(self.faulty(), Control::ClockOffsetSeconds, 0)?;
             probe.run_round().await?;
             failures.extend(probe.damage.iter().map(|(kind, count)| format!("{count} {kind}")));

@@ -114,8 +114,9 @@ impl Row {
         (0..self.nodes).cycle().nth(client / COMMANDS.len()).filter(|_| self.workload != Workload::Sidecar)
     }
 
-    /// Whether a client's node is no replica, and reaches the first replica over the slow link. Behind the sidecar, any client may be
-    /// on that node.
+    /// Whether a client's request must cross the slow link. It must if the client's node is not a replica, and
+    /// reaches the first replica over that link. A client of the sidecar may be on any node, so it is assumed to
+    /// be on such a node.
     fn must_cross_slow_link(self, client: usize, replicas: &[u16]) -> bool {
         let must_cross = |(from, to): (u16, u16)| {
             self.node(client).is_none_or(|node| node == from) && !replicas.contains(&from) && replicas[0] == to

@@ -1,4 +1,5 @@
-//! Measures the harm of *slow* nodes and links, and the cost of avoiding them. Times are only reported. A row fails if a request does.
+//! Measures the harm of *slow* nodes and links, and the cost of avoiding them. Measured times are reported, but
+//! not checked. A row of the report fails if one of its requests fails.
 
 pub mod clients;
 pub mod faults;

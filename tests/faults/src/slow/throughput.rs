@@ -1,4 +1,4 @@
-//! The throughput of a busy ring of three nodes, which marks must not reduce.
+//! Measures the throughput of a busy ring of three nodes. Marking peers as slow must not reduce it.
 
 use super::clients::{Client, Command, Keys, Load, Request};
 use super::faults::{Fault, MAIN_FAULTS, SLOW_NODE};
@@ -66,7 +66,8 @@ pub fn rows() -> impl Iterator<Item = (String, Row)> {
     healthy.into_iter().chain(MAIN_FAULTS.map(|(name, fault)| (format!("faulty/{name}"), Row::Faulty(fault))))
 }
 
-/// Prints the median of some rounds. Each has the figures of this build and of the baseline. Counts are totals.
+/// Prints a row with the median throughput of `rounds`, and the total counts of errors and mark changes. Each
+/// round has the figures of this build and of the baseline.
 pub fn print_row(name: &str, rounds: &[[Figures; 2]]) {
     let mut ratios = Vec::from_iter(rounds.iter().map(|[own, baseline]| (own.rate / baseline.rate, own.rate)));
     ratios.sort_by(|left, right| left.0.total_cmp(&right.0));

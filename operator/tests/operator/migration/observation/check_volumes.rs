@@ -49,7 +49,7 @@ async fn only_a_volume_that_was_provisioned_for_a_check_is_reclaimed() {
     existed_before["metadata"]["name"] = json!("prepared");
     let mut of_another_namespace = retained_volume(&claim, "2");
     of_another_namespace["spec"]["claimRef"]["namespace"] = json!("other");
-    // Its class may give all claims the same directory.
+    // A class that the administrator has not listed may give all claims the same directory.
     let mut of_an_unlisted_class = retained_volume(&claim, "6");
     of_an_unlisted_class["spec"]["storageClassName"] = json!("shared");
     let volumes = json!([
