@@ -19,7 +19,7 @@ export ANNULUS_PROGRAMS_BUILT := 1
 
 # Using Clippy as the compiler lets lint and tests share one build. It skips some optimisations, so binaries for users and
 # benchmarks are compiled by rustc.
-TESTS := test test-system test-all ci check lint harnesses plant planted-check rustdoc unit unit-system unit-long documentation page reference sim sim-short soak planted faults faults-short faults-planted sick outage linearizability linearizability-short upgrade life e2e e2e-short e2e-hosts demo-check compat compat-long fuzz crds bench-short release-check provider archive versions upgrade-chart arm64 keep-release
+TESTS := test test-system test-all ci check lint harnesses plant planted-check rustdoc unit unit-system unit-long documentation page reference sim sim-short soak planted faults faults-short faults-planted sick outage linearizability linearizability-short upgrade life e2e e2e-short e2e-hosts demo-check compat compat-long compat-newest fuzz crds bench-short release-check provider archive versions upgrade-chart arm64 keep-release
 $(TESTS): export RUSTC_WORKSPACE_WRAPPER := $(CURDIR)/tests/runner/rustc.sh
 # CI builds once, so it needs no incremental compilation. Fewer codegen units mean less work, but
 # also less parallelism on more than two CPUs.
@@ -111,14 +111,14 @@ WAITING := versions upgrade-chart dockerfile-check release-check cluster-check d
 E2E_QUARTERS := e2e-1 e2e-2 e2e-3 e2e-4
 
 # With these variables, a part would test less, or something else.
-SELECTORS := ONLY SEEDS SEED SCENARIO MINUTES FROM COMMIT WHERE PACKAGES SICK_FLAGS CHECKER_FLAGS NODE_PROGRAM ANNULUS_NODE ARCHITECTURES \
+SELECTORS := ONLY SEEDS SEED SCENARIO MINUTES FROM COMMIT WHERE NEWEST PACKAGES SICK_FLAGS CHECKER_FLAGS NODE_PROGRAM ANNULUS_NODE ARCHITECTURES \
 	CONTEXT KEEP ANNULUS_RUN_DIR
 
 # It has two local Kubernetes clusters of its own, which a killed run may have left.
 REMOVE_CLUSTERS := for name in test-all test-all-concurrent; do ANNULUS_CLUSTER_NAME=$$name tests/cluster/down.sh; done
 
 .PHONY: test-all
-test-all: ## Everything except compat-long, soak and advisories. Takes hours, and resumes if you run it again on the same commit
+test-all: ## Everything except compat-long, compat-newest, soak and advisories. Takes hours, and resumes if you run it again on the same commit
 	$(foreach name,$(SELECTORS),$(if $(filter-out file undefined,$(origin $(name))),$(error test-all runs whole parts, so unset $(name))))
 	$(REMOVE_CLUSTERS)
 	trap '$(REMOVE_CLUSTERS)' EXIT; ANNULUS_CLUSTER_NAME=test-all tests/runner/run.sh --resume try-check format lint \
@@ -356,6 +356,10 @@ compat: ## Client libraries against a ring on loopback, or on a Kubernetes: make
 compat-long: ## The test suites of Redis and of its client libraries, which take hours
 	$(MAKE) --no-print-directory compat ONLY=long
 
+.PHONY: compat-newest
+compat-newest: ## Like compat, but with the newest application libraries instead of the pinned ones
+	$(MAKE) --no-print-directory compat NEWEST=1
+
 .PHONY: page
 page: ## Test the ring page in a real browser: idle, while data moves, and with nodes down
 	$(BUILD) -q --bin annulus-node
@@ -514,4 +518,4 @@ ci: ## The CI suite: try-check, test and test-system, with 50 simulations
 
 .PHONY: nightly-targets
 nightly-targets:
-	@echo $(CPU_BOUND) $(EXCLUSIVE) $(WAITING) $(E2E_QUARTERS) compat-long soak advisories
+	@echo $(CPU_BOUND) $(EXCLUSIVE) $(WAITING) $(E2E_QUARTERS) compat-long compat-newest soak advisories

@@ -1,6 +1,6 @@
 # shellcheck shell=bash
 # Turns the examples in docs/connect.md into programs, with the client libraries that run.sh has installed. The caller defines `here`.
-cache=${XDG_CACHE_HOME:-$HOME/.cache}/annulus/compat
+cache=${XDG_CACHE_HOME:-$HOME/.cache}/annulus/compat${NEWEST:+-newest}
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 

@@ -12,6 +12,7 @@ import tempfile
 import time
 
 TRANSCRIPTS = sorted(pathlib.Path(__file__).resolve().parents[2].glob("crates/redis/tests/resp/*_8.txt"))
+REDIS_VERSION = "8.8.0"
 REDIS_PORT = 6390
 # Errors that may mean that the server does not know a command or an option.
 NOT_UNDERSTOOD = re.compile("unknown (sub)?command|unrecognized|syntax|wrong number", re.IGNORECASE)
@@ -76,11 +77,11 @@ class Redis8:
     port = 6379
 
     def __init__(self, cache):
-        self.prefix = cache / "redis-server-8.8"
+        self.prefix = cache / f"redis-server-{REDIS_VERSION}"
 
     def install(self):
         if not self.prefix.exists():
-            subprocess.run(["micromamba", "create", "-qy", "-p", self.prefix, "-c", "conda-forge", "redis-server=8.8"], check=True)
+            subprocess.run(["micromamba", "create", "-qy", "-p", self.prefix, "-c", "conda-forge", f"redis-server=={REDIS_VERSION}"], check=True)
 
     def run(self, _tests, _skipped, log):
         """Returns whether each call passed. Its name is the call, with underscores for spaces."""
