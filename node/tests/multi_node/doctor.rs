@@ -2,6 +2,7 @@
 
 use super::virtual_time::{VirtualRing, command, query, random_text};
 use base64::prelude::{BASE64_STANDARD, Engine};
+use dynamo::ring::{MemberState, RingView};
 use redis::aio::MultiplexedConnection;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -50,6 +51,20 @@ async fn any_node_names_a_slow_link_for_a_minute_and_then_a_silent_node() {
     ring.isolated.send_replace(Some(2));
     sleep(Duration::from_secs(3)).await;
     assert!(doctor(&ring, 0).await.starts_with("1. No response from node-2."));
+}
+
+#[tokio::test(start_paused = true)]
+async fn leaving_node_that_stops_after_its_last_partition_has_moved_is_no_finding() {
+    let mut ring = VirtualRing::with_size(4, 64);
+    let mut document = ring.view.ring().clone();
+    document.partitions = VirtualRing::with_size(3, 64).view.ring().partitions.clone();
+    document.members[3].state = MemberState::Leaving;
+    ring.view = RingView::new(document).unwrap();
+    ring.start().await;
+    ring.stop_node(3).await;
+    write_for(&mut ring.client(0).await, 2).await;
+    let text = doctor(&ring, 0).await;
+    assert!(text.starts_with("The store was fast."), "{text}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -19,6 +19,7 @@ use annulus_redis::broker::Broker;
 use annulus_redis::hot_keys::{Busiest, ExpensiveRequests, HotKeys, Sender};
 use annulus_redis::store::Viewer;
 use annulus_replication::peers::Peers;
+use annulus_replication::ring_state::RingState;
 use diagnosis::{Absence, Evidence, HotKey};
 use history::History;
 use std::sync::Arc;
@@ -31,6 +32,7 @@ const CACHE_TIME: Duration = Duration::from_secs(2);
 /// Diagnoses the ring, and reports this node's figures to the others.
 pub(crate) struct Doctor {
     pub(crate) history: Arc<History>,
+    ring: Arc<RingState>,
     peers: Arc<Peers>,
     broker: Arc<Broker>,
     hot_keys: Arc<HotKeys>,
@@ -42,6 +44,7 @@ impl Doctor {
     pub(crate) fn new(parts: &NodeParts, hot_keys: Arc<HotKeys>) -> Self {
         Self {
             history: Arc::new(History::new(parts)),
+            ring: parts.ring.clone(),
             peers: parts.peers.clone(),
             broker: parts.broker.clone(),
             hot_keys,
@@ -90,12 +93,21 @@ impl Doctor {
         // The length comes first, so that `demo-10` follows `demo-9`.
         nodes.sort_by_key(|node| (node.name.len(), node.name.clone()));
         let absent = self.peers.all().into_iter().filter(|peer| nodes.iter().all(|node| node.name != peer.name()));
-        let absent = absent.map(|peer| {
+        let absent = absent.filter(|peer| self.serves_partitions(peer.name())).map(|peer| {
             let is_too_old = peer.is_up() && !peer.hello().supports_figures;
             (peer.name().to_owned(), if is_too_old { Absence::EarlierRelease } else { Absence::NoResponse })
         });
         let evidence = Evidence { absent: absent.collect(), nodes, ..Evidence::default() };
         cached.insert((Instant::now(), evidence)).1.clone()
+    }
+
+    /// Returns whether requests may depend on a member. During scaling, a member without partitions may not have connected yet, or
+    /// may already have stopped.
+    fn serves_partitions(&self, name: &str) -> bool {
+        let Some(installed) = self.ring.load() else { return false };
+        let ring = installed.view.ring();
+        let mut members = ring.members.iter().filter(|member| member.name == name);
+        members.any(|member| ring.partitions.iter().any(|placement| placement.serves(member.index)))
     }
 }
 
