@@ -153,7 +153,7 @@ impl Cause {
             Self::TwoSyncs => ring.set(0..2, Control::SyncDelayMs, 30)?,
             Self::LargeValue => start_client(Command::Set, 500, one_key("large", 4 << 20)),
             Self::WideScript => start_client(Command::WideScript, 1000, keys.clone()),
-            Self::LongScript => start_client(Command::LongScript, 500, one_key("long", 0)),
+            Self::LongScript => start_client(Command::TimedScript, 500, one_key("long", 0)),
             Self::SilentNode => ring.signal(0..1, Signal::SIGSTOP)?,
             Self::Scaling => {
                 ring.resume_supervisor()?;

@@ -10,9 +10,10 @@ use std::time::{Duration, Instant};
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a client waits after an error.
 const ERROR_DELAY: Duration = Duration::from_millis(50);
-/// Takes about a tenth of a second.
+/// Does a fixed amount of work, so that two builds can be compared.
 const LONG_SCRIPT: &str = "for i = 1, 10000000 do end return redis.call('INCR', KEYS[1])";
-
+/// Takes a tenth of a second on any machine.
+const TIMED_SCRIPT: &str = "repeat until os.clock() > 0.1 return redis.call('INCR', KEYS[1])";
 const WIDE_SCRIPT: &str = "for _, key in ipairs(KEYS) do redis.call('INCR', key) end return 0";
 
 /// What a client sends.
@@ -22,6 +23,7 @@ pub enum Command {
     Set,
     Incr,
     LongScript,
+    TimedScript,
     /// Increments the counters of all tags.
     WideScript,
 }
@@ -89,6 +91,7 @@ impl Keys {
             Command::Set => vec!["SET", &key, &self.value],
             Command::Incr => vec!["INCR", &key],
             Command::LongScript => vec!["EVAL", LONG_SCRIPT, "1", &key],
+            Command::TimedScript => vec!["EVAL", TIMED_SCRIPT, "1", &key],
             Command::WideScript => {
                 ["EVAL", WIDE_SCRIPT, &count].into_iter().chain(all_keys.iter().map(String::as_str)).collect()
             }
