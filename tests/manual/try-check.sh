@@ -1,9 +1,10 @@
 #!/usr/bin/env bash
-# Follows the README, the page on siblings and the first half of the quick start as a new user would: runs `make try`, and then their
-# commands verbatim. The ring's data is in a temporary home directory. Its ports must be free.
+# Follows the README, the pages on siblings and retries, and the first half of the quick start as a new user would: runs `make try`, and then
+# their commands verbatim. The ring's data is in a temporary home directory. Its ports must be free.
 set -euo pipefail
 shopt -s expand_aliases
 cd "${BASH_SOURCE[0]%/*}/../.."
+source tests/manual/samples.sh
 tests/setup/packages.sh cc=build-essential redis-cli=redis-tools curl=curl jq=jq
 python=$(tests/setup/pip.sh cart redis==8.2.1)
 grpcurl=$(tests/setup/conda.sh grpcurl 1.9.3)
@@ -23,7 +24,7 @@ group=
 
 clean_up() {
   (($? == 0)) || tail -n 40 "$log"
-  if [[ -n $group ]] && kill -- "-$group" 2>/dev/null; then wait "$group" || true; fi
+  if [[ -n $group ]] && kill -CONT -- "-$group" 2>/dev/null && kill -- "-$group"; then wait "$group" || true; fi
   rm -rf "$home"
 }
 trap clean_up EXIT
@@ -38,28 +39,6 @@ await() {
     ((SECONDS < deadline)) || die "timed out after $1 s: ${*:2}"
     sleep 0.5
   done
-}
-
-# console_of FILE END: prints the console blocks of a page, up to the first line that matches END.
-console_of() { sed "/$2/q" "$1" | awk '/^```/ { inside = /console/; next } inside'; }
-
-# Executes the commands of a console block, and prints each with its output.
-replay() {
-  local line
-  while read -r line; do
-    [[ $line == '$ '* ]] || continue
-    echo "$line"
-    eval "${line#$ }" </dev/null
-  done
-}
-
-# Executes a console block, and checks that it prints what the block shows. `…` stands for any text.
-prints_as_shown() {
-  local printed pattern
-  printed=$(replay <<<"$1")
-  pattern=$(sed 's/[][\\*?()|@!+]/\\&/g; s/…/*/g' <<<"$1")
-  # shellcheck disable=SC2053 # a pattern
-  [[ $printed == $pattern ]] || diff <(echo "$1") <(echo "$printed")
 }
 
 # Formats replies as on a terminal.
@@ -84,6 +63,9 @@ await 120 grep -q 'Try in another terminal' "$log"
 
 prints_as_shown "$(sed 1d <<<"$readme")" || die "the README's commands print something else"
 prints_as_shown "$(console_of docs/siblings.md '^## Requests')" || die "the commands of docs/siblings.md print something else"
+script=$(awk '/^```/ { inside = /lua/; next } inside' docs/retries.md)
+[[ -n $script && $(<examples/deposit.py) == *"$script"* ]] || die "docs/retries.md does not show the script of examples/deposit.py"
+prints_as_shown "$(console_of docs/retries.md '^With a plain')" || die "the commands of docs/retries.md print something else"
 [[ $(curl --silent --fail "$page") == *'<title>'* ]] || die "$page is not served"
 await 30 page_has_members 3
 
@@ -103,4 +85,4 @@ group=
 for port in {7001..7005}; do
   ! is_listening "$port" || die "the node on port $port has outlived make try"
 done
-echo "make try serves the commands of the README, the page on siblings and the quick start"
+echo "make try serves the commands of the README, the pages on siblings and retries, and the quick start"
