@@ -9,6 +9,7 @@ set -euo pipefail
 cd "${BASH_SOURCE[0]%/*}/../.."
 export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-${XDG_CACHE_HOME:-$HOME/.cache}/annulus/target}
 export PATH=$CARGO_TARGET_DIR/debug:$PATH
+source tests/manual/samples.sh
 
 # Prints the contents of a page's sh blocks, which are run as one script.
 scripts_of() { awk '/^```/ { inside = /sh$/; next } inside' "docs/$1.md"; }
@@ -145,7 +146,10 @@ on_kubernetes() {
         kubectl annulus backup demo
         scripts_of "$name" | bash -euo pipefail
         ;;
-      monitor) kubectl apply -f tests/cluster/manifests/monitoring-crds.yaml ;;
+      monitor)
+        kubectl apply -f tests/cluster/manifests/monitoring-crds.yaml
+        prints_as_shown "$(console_of docs/monitor.md '^## The ring page')"
+        ;;
       replace-a-host)
         kubectl patch kvc/demo --type=merge -p '{"spec":{"replaceAfter":"10s"}}'
         HOST=$(kubectl get pod demo-2 -o jsonpath='{.spec.nodeName}')
@@ -160,7 +164,8 @@ case ${1-} in
   --quick-start-shell) quick_start_shell; exit ;;
 esac
 pages=("$@")
-(($#)) || pages=(quick-start connect scale monitor troubleshooting upgrade backup disaster-recovery replace-a-host security teams remove)
+# `monitor` comes before `scale`, because its samples show a new cluster of three nodes.
+(($#)) || pages=(quick-start monitor connect scale troubleshooting upgrade backup disaster-recovery replace-a-host security teams remove)
 tests/setup/packages.sh redis-cli=redis-tools jq=jq
 tests/cluster/build.sh build --bin annulus-node --bin annulus-operator --bin kubectl-annulus
 # The pages expect a new cluster.
