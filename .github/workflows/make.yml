@@ -1,5 +1,4 @@
 # Runs one make target as root, for the other workflows.
-# This workflow has not yet run on GitHub.
 name: make
 on:
   workflow_call:

@@ -1,5 +1,4 @@
 # Runs each target that `make ci` omits in a job of its own. `sim` repeats the first 500 seeds, and `soak` simulates new ones.
-# This workflow has not yet run on GitHub.
 name: nightly
 on:
   schedule:

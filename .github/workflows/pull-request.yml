@@ -1,5 +1,4 @@
 # Runs `make ci` for each pull request, and for each push to main.
-# This workflow has not yet run on GitHub.
 name: pull request
 on:
   pull_request:

@@ -1,5 +1,4 @@
 # Builds a release for both architectures with images/release.sh when a version tag is pushed, and publishes it.
-# This workflow has not yet run on GitHub.
 name: release
 on:
   push:
