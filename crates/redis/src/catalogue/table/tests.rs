@@ -19,13 +19,13 @@ fn the_table_is_sorted_and_every_name_is_found() {
     assert!(Spec::find(b"").is_none() && Spec::find(b"sets").is_none() && Spec::find(&[b'x'; 99]).is_none());
 }
 
-/// The first column of the table "Served" in docs/redis.md must list exactly the supported commands.
+/// The first column of the table "Served" in docs/reference/commands.md must list exactly the supported commands.
 #[test]
 fn the_documentation_names_every_command() {
-    let path = "../../docs/redis.md";
+    let path = "../../docs/reference/commands.md";
     let text = std::fs::read_to_string(path).unwrap();
-    let (_, served) = text.split_once("### Served\n").unwrap();
-    let (served, _) = served.split_once("### Refused").unwrap();
+    let (_, served) = text.split_once("## Served\n").unwrap();
+    let (served, _) = served.split_once("## Refused").unwrap();
     let mut documented = std::collections::BTreeSet::new();
     for row in served.lines().filter(|line| line.starts_with("| `")) {
         let names = row.split('|').nth(1).unwrap();
@@ -36,7 +36,7 @@ fn the_documentation_names_every_command() {
         documented.extend(commands.filter_map(|word| Spec::find(word.as_bytes())).map(|spec| spec.name));
     }
     let missing: Vec<_> = COMMANDS.iter().filter(|spec| !documented.contains(spec.name)).collect();
-    assert!(missing.is_empty(), "not in docs/redis.md: {missing:?}");
+    assert!(missing.is_empty(), "not in docs/reference/commands.md: {missing:?}");
 }
 
 #[test]

@@ -33,7 +33,7 @@ pub(super) async fn run(server: &Server, command: &Command) -> Result<Reply, Com
         server.refuses_cross_slot() && !are_in_same_slot(&command.declared_stored_keys().unwrap_or_default());
     if is_refused || !are_too_large(&store, sources).await {
         match run_part(server, command.part(command.spec, command.arguments.clone())).await {
-            // On slow nodes, the time limit applies first.
+            // The sources may be too large after all, or a slow node may not read them in time.
             Err(error) if error.is_transaction_too_large() && !is_refused => {}
             reply => return reply,
         }
