@@ -249,10 +249,15 @@ impl Harness {
         join!(fixture.send_two_key_script(home[0], &steps), interrupt).1?;
         // Each restart of the home slot's leader starts a new ballot, which adds an entry to the version vectors of the keys that it
         // writes. Repeat until the vectors exceed their limit, and then wait for them to be pruned.
+        // The slow links may have made another replica the leader, so all replicas restart.
         for _ in 0..=crate::host::VECTOR_ENTRIES_MAX {
-            fixture.crash(home[0]).await;
+            for node in home {
+                fixture.crash(node).await;
+            }
             self.remove_fault(NETWORK_PARTITION);
-            fixture.start(home[0]);
+            for node in home {
+                fixture.start(node);
+            }
             sleep(SETTLE_TIME).await;
             fixture.commit(home[0], &[append(HOME), append(HOME_2)]).await?;
         }
