@@ -55,7 +55,8 @@ pub(super) fn list() -> anyhow::Result<HashMap<SocketAddr, Connection>> {
     let mut connections = HashMap::new();
     let socket = Socket::new(NETLINK_SOCK_DIAG)?;
     for (family, socket_id) in [(AF_INET, SocketId::new_v4()), (AF_INET6, SocketId::new_v6())] {
-        let (extensions, states) = (ExtensionFlags::INFO, StateFlags::ESTABLISHED);
+        let extensions = ExtensionFlags::INFO;
+        let states = StateFlags::ESTABLISHED;
         let request = InetRequest { family, protocol: IPPROTO_TCP, extensions, states, socket_id };
         let mut request = NetlinkMessage::from(SockDiagMessage::InetRequest(request));
         request.header.flags = NLM_F_REQUEST | NLM_F_DUMP;
