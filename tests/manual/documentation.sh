@@ -12,7 +12,7 @@ export PATH=$CARGO_TARGET_DIR/debug:$PATH
 source tests/manual/samples.sh
 
 # Prints the contents of a page's sh blocks, which are run as one script.
-scripts_of() { awk '/^```/ { inside = /sh$/; next } inside' "docs/$1.md"; }
+scripts_of() { blocks_in sh <"docs/$1.md"; }
 
 # run_page PAGE [LINES]: runs the commands of a page. Commands that would run until interrupted are stopped after a timeout.
 run_page() {
@@ -87,7 +87,7 @@ backup_page() {
 
 quick_start_on_kubernetes() {
   # The README must show the manifest that its commands apply.
-  awk '/^```/ { inside = /yaml/; next } inside && !/^#/' README.md | diff - <(grep -v '^#' examples/cluster.yaml)
+  blocks_in yaml <README.md | grep -v '^#' | diff - <(grep -v '^#' examples/cluster.yaml)
   if tests/cluster/target.sh --is-local; then
     run_page quick-start '/^### Without Docker/,$'
     make down

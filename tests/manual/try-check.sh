@@ -63,7 +63,7 @@ await 120 grep -q 'Try in another terminal' "$log"
 
 prints_as_shown "$(sed 1d <<<"$readme")" || die "the README's commands print something else"
 prints_as_shown "$(console_of docs/siblings.md '^## Requests')" || die "the commands of docs/siblings.md print something else"
-script=$(awk '/^```/ { inside = /lua/; next } inside' docs/retries.md)
+script=$(blocks_in lua <docs/retries.md)
 [[ -n $script && $(<examples/deposit.py) == *"$script"* ]] || die "docs/retries.md does not show the script of examples/deposit.py"
 prints_as_shown "$(console_of docs/retries.md '^With a plain')" || die "the commands of docs/retries.md print something else"
 [[ $(curl --silent --fail "$page") == *'<title>'* ]] || die "$page is not served"
