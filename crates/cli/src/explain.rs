@@ -29,7 +29,7 @@ pub fn explain(resource: &Resource, ring: Option<&Ring>, events: &[ClusterEvent]
         append_members(&mut text, ring);
     }
     if let Some(time) = &status.rebuild_time {
-        let _ = write!(text, "\nRebuilding the largest node takes about {time} at the rebalancing limit.");
+        let _ = write!(text, "\nIf the largest node lost its volume, rebuilding it would take about {time}.");
     }
     if let Some(storage) = status.storage.as_ref().filter(|storage| !storage.check_volumes.is_empty()) {
         let _ = write!(
@@ -102,15 +102,16 @@ fn describe_phase(phase: &str) -> &'static str {
 fn append_desired_state(text: &mut String, spec: &Spec, status: &KeyValueClusterStatus, ring: Option<&Ring>) {
     let _ = write!(text, "\nDesired: {}", pluralize(spec.nodes(), "node"));
     if let Some(n) = spec.replication_factor {
-        let _ = write!(text, ", and {} of each key", pluralize(n, "replica"));
+        let _ = write!(text, ", replication factor {n}");
     }
-    let _ = write!(text, ". Ready: {}", pluralize(status.ready_replicas, "node"));
+    let _ = write!(text, ".\nCurrent: {} ready.", pluralize(status.ready_replicas, "node"));
     match ring {
-        None => text.push_str("; there is no ring yet."),
+        None => text.push_str(" There is no ring yet."),
         Some(ring) => {
-            let n = ring.quorums.n;
+            let epoch = ring.epoch;
             let members = ring.members.len();
-            let _ = write!(text, "; the ring, at epoch {}, has {members} members and n = {n}.", ring.epoch);
+            let n = ring.quorums.n;
+            let _ = write!(text, " The ring (epoch {epoch}) has {members} members and replication factor {n}.");
         }
     }
 }
@@ -208,7 +209,7 @@ mod tests {
         };
         let text = explain(&resource(status), None, &(0..10).map(event).collect::<Vec<_>>());
         assert!(text.starts_with("demo is Degraded: a node is unreachable"), "{text}");
-        assert!(text.contains("Desired: 2 nodes, and 3 replicas of each key. Ready: 1 node;"), "{text}");
+        assert!(text.contains("\nDesired: 2 nodes, replication factor 3.\nCurrent: 1 node ready."), "{text}");
         assert!(text.contains("Waiting for:\n  - demo-1 has not answered"), "{text}");
         assert!(text.contains("Degraded: demo-1 is not responding"), "{text}");
         assert!(!text.contains("every partition has its quorums") && !text.contains("nothing to do"), "{text}");
@@ -286,9 +287,9 @@ mod tests {
     fn explain_shows_the_rebuild_time_if_it_is_set() {
         let text = explain(&resource(json!({"rebuildTime": "12m30s"})), None, &[]);
         assert!(
-            text.contains("\nRebuilding the largest node takes about 12m30s at the rebalancing limit."),
+            text.contains("\nIf the largest node lost its volume, rebuilding it would take about 12m30s."),
             "{text}"
         );
-        assert!(!explain(&resource(json!({})), None, &[]).contains("Rebuilding"));
+        assert!(!explain(&resource(json!({})), None, &[]).contains("rebuilding"));
     }
 }

@@ -63,7 +63,7 @@ impl Case<'_> {
             )
         } else {
             String::from(
-                " No CPU limit explains that. Check whether its host is overloaded, swaps or pauses it, and move the pod if so.",
+                " A CPU limit is not the cause. If its host is overloaded or is swapping, move the pod to another host.",
             )
         };
         self.explain(&nodes, finding);

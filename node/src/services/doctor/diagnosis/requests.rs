@@ -33,8 +33,8 @@ impl Case<'_> {
             return;
         };
         self.findings.push(format!(
-            "Large requests delay the others. {} They had {} and took {} on average. \
-             Transfer less in one request, for example single fields of a hash instead of one large value.",
+            "Large requests delay the others. {} On average, each transferred {} and took {}. \
+             Transfer less in one request, such as single fields of a hash instead of one large value.",
             describe(large),
             size(mean_bytes(large)),
             time(mean_time(large)),

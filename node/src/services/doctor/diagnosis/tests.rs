@@ -100,7 +100,10 @@ fn throttled_node_is_named_instead_of_its_effects() {
     node.symptoms = vec![Symptom { reason: "SlowCpu".into(), message: "it gets too little CPU time".into() }];
     mark(&mut evidence, 0, 1);
     mark(&mut evidence, 2, 1);
-    assert_findings(&evidence, &["kv-1 did not run for 27 s, in 600 pauses of 45 ms on average. No CPU limit"]);
+    assert_findings(
+        &evidence,
+        &["kv-1 did not run for 27 s, in 600 pauses of 45 ms on average. A CPU limit is not"],
+    );
     evidence.nodes[1].throttled_micros = 30_000_000;
     assert_findings(&evidence, &["Raise or remove that limit."]);
 }
@@ -162,7 +165,7 @@ fn each_kind_of_disk_wait_is_told_apart() {
 fn expensive_requests_are_named_with_their_client_and_key() {
     let mut evidence = slow();
     evidence.expensive = vec![expensive("SET", 4 << 20, 0)];
-    let source = "60 SET requests came from the client \"importer\" at 10.0.0.7 (user shop), for example for the key \"big\". They had 4.0 MiB";
+    let source = "60 SET requests came from the client \"importer\" at 10.0.0.7 (user shop), for example for the key \"big\". On average, each transferred 4.0 MiB";
     assert_findings(&evidence, &[source]);
     let mut with_slow_disk = evidence.clone();
     with_slow_disk.nodes[1].commits = durations(&[(60, 200_000)]);
