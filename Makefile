@@ -103,10 +103,10 @@ test-system: ## Tests that need root and Go: large tests, real faults, lineariza
 	tests/runner/run.sh $(STATIC_CHECKS) unit-system faults-short linearizability-short upgrade e2e-short demo-check
 
 # The targets that CI omits, or runs only in a short form. `make test-all` gives the first kind the CPU time that the others leave.
-CPU_BOUND := planted sim docs macos-check
+CPU_BOUND := sim docs macos-check
 # These run one at a time, because they saturate two CPUs, or allow no request to time out. `cluster-check` inspects directories that all
 # local clusters share.
-EXCLUSIVE := unit-long faults faults-planted sick doctor outage linearizability upgrade-oldest arm64 e2e-hosts provider cluster-check
+EXCLUSIVE := unit-long planted faults faults-planted sick doctor outage linearizability upgrade-oldest arm64 e2e-hosts provider cluster-check
 # These mostly wait, and run concurrently with the remaining end-to-end tests.
 WAITING := versions upgrade-chart dockerfile-check release-check documentation compat page bench-short
 E2E_QUARTERS := e2e-1 e2e-2 e2e-3 e2e-4

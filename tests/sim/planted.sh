@@ -6,7 +6,8 @@ run=(cargo test --workspace --locked --lib --test nodes --test algorithms)
 "${run[@]}" --quiet --no-run
 status=0
 while read -r bug test; do
-  if ! "${run[@]}" "$test" &>/dev/null; then
+  if ! output=$("${run[@]}" "$test" 2>&1); then
+    echo "$output"
     echo "$bug: $test FAILS WITHOUT THE BUG"
     status=1
   elif ANNULUS_PLANTED=$bug "${run[@]}" "$test" &>/dev/null; then
