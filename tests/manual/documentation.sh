@@ -14,6 +14,12 @@ source tests/manual/samples.sh
 # Prints the contents of a page's sh blocks, which are run as one script.
 scripts_of() { blocks_in sh <"docs/$1.md"; }
 
+# Fills in the host name and the time to restore, and makes the commands write their files to $scratch.
+adapt_commands() {
+  sed -E -e "s/HOST/${HOST-}/g" -e "s/--until [0-9][^ ]*/--until ${UNTIL-}/" \
+    -e "s|/tmp/|${scratch-}/|g" -e "s| > ([a-z.-]+)\$| > ${scratch-}/\1|"
+}
+
 # run_page PAGE [LINES]: runs the commands of a page. Commands that would run until interrupted are stopped after a timeout.
 run_page() {
   local command
@@ -37,7 +43,7 @@ run_page() {
       'kubectl annulus restore '*) eval "$command" <<<y ;;
       *) eval "$command" ;;
     esac
-  done 3< <(tests/manual/commands-of.sh "$@" | sed "s/HOST/${HOST-}/g; s/--until [0-9][^ ]*/--until ${UNTIL-}/; s|/tmp/|${scratch-}/|g")
+  done 3< <(tests/manual/commands-of.sh "$@" | adapt_commands)
 }
 
 # await COMMAND...: repeats a command until it succeeds.
@@ -129,7 +135,7 @@ on_kubernetes() {
   local name
   # Stop the commands in the background, which would keep a pipe for the output open. Remove the files that the commands write.
   scratch=$(mktemp -d)
-  trap 'jobs -pr | xargs -r kill; wait; rm -rf demo-report.txt alerts.yaml "$scratch"' EXIT
+  trap 'jobs -pr | xargs -r kill; wait; rm -rf "$scratch"' EXIT
   remove_annulus
   run_page install
   kubectl create deployment my-application --image=localhost/shell:1 -- sleep infinity
