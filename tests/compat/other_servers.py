@@ -19,8 +19,7 @@ RING_DIRECTORY = pathlib.Path(os.environ["ANNULUS_CA"]).parents[1]
 URL = os.environ["REDIS_URL"]
 OTHER_SERVER_PORT = 17691
 PACKAGES = pathlib.Path(redis.__file__).parents[1]
-CONDA_INSTALLER = pathlib.Path(__file__).parents[1] / "setup/conda.sh"
-REDIS_6_PROGRAMS = pathlib.Path(subprocess.check_output([CONDA_INSTALLER, "redis-server", "6.2.6"], text=True).strip())
+REDIS_6_PROGRAMS = pathlib.Path(os.environ["REDIS_6_PROGRAMS"])
 CLI = REDIS_6_PROGRAMS / "redis-cli"
 # Two servers come from PyPI packages. conda-forge has no Redis 8.2, and its Valkey 9.1.0 accepts an HTTL without the word FIELDS.
 SERVERS = {
