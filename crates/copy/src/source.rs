@@ -96,8 +96,9 @@ impl Source {
     /// Returns the number of keys.
     pub async fn count(&mut self) -> Result<u64, SourceError> {
         let mut count = 0;
-        for server in &mut self.topology.servers {
-            count += server.reader.keyspace().await?.into_iter().map(|(_, keys)| keys).sum::<u64>();
+        for server in self.topology.servers_with_keys() {
+            let keyspace = self.topology.servers[server].reader.keyspace().await?;
+            count += keyspace.into_iter().map(|(_, keys)| keys).sum::<u64>();
         }
         Ok(count)
     }

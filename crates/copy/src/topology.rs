@@ -118,8 +118,7 @@ impl Topology {
 
     /// Returns the state that is needed to reconnect and resume.
     pub fn resume_state(&self) -> ResumeState {
-        let owns_slots = |server: usize| self.layout.owners.iter().any(|(_, owner)| *owner == server);
-        let slotless = (0..self.servers.len()).filter(|&server| !owns_slots(server));
+        let slotless = (0..self.servers.len()).filter(|&server| !self.owns_slots(server));
         let is_settled = self.change.is_none() && self.inconsistency().is_none();
         ResumeState {
             slotless: slotless.map(|server| self.servers[server].address().clone()).collect(),
@@ -159,6 +158,16 @@ impl Topology {
         owners.get(range).map_or(0, |(_, server)| *server)
     }
 
+    /// Returns the indexes of the servers whose keys must be counted and scanned. This omits a cluster's replicas without slots.
+    ///
+    /// Such a replica is followed if a server that has not yet learned of a failover names it as a primary. It has only copies of
+    /// the new primary's keys, which a scan would mistake for stray keys.
+    pub fn servers_with_keys(&self) -> Vec<usize> {
+        let has_only_copies =
+            |server: usize| !self.is_standalone() && self.servers[server].is_replica() && !self.owns_slots(server);
+        (0..self.servers.len()).filter(|&server| !has_only_copies(server)).collect()
+    }
+
     /// Starts a scan, which looks for stray keys again. Returns the indexes of the servers, in an order in which the scan misses no
     /// key that moves from an owner to its importer.
     pub fn start_scan(&mut self) -> Vec<usize> {
@@ -167,7 +176,7 @@ impl Topology {
         let importers = self.layout.importers.values().copied();
         let again: BTreeSet<usize> =
             importers.filter(|&server| self.servers[server].feed.position().is_none()).collect();
-        (0..self.servers.len()).chain(again).collect()
+        self.servers_with_keys().into_iter().chain(again).collect()
     }
 
     /// Checks that clients can reach `slots`, in which a scan has found keys on `server`.
@@ -190,6 +199,10 @@ impl Topology {
             self.stray_keys = Some((server, slot));
         }
         Ok(())
+    }
+
+    fn owns_slots(&self, server: usize) -> bool {
+        self.layout.owners.iter().any(|(_, owner)| *owner == server)
     }
 
     fn imports(&self, server: usize, slot: u16) -> bool {

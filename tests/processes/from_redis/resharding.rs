@@ -1,7 +1,9 @@
 //! A copy from a Redis Cluster has the keys of every slot, wherever the slot is moving.
 
 use super::connect;
-use super::deployments::{Cluster, MANUAL_LOGIN, Move, Router, command, create_manual_user, execute, scans};
+use super::deployments::{
+    Cluster, MANUAL_LOGIN, Move, Router, command, create_manual_user, execute, scans, wait_for_replica,
+};
 use super::world::CopyProcess;
 use crate::backup::ONE_NODE;
 use annulus_tests::ring::Ring;
@@ -163,6 +165,21 @@ fn failover_during_a_move_blocks_the_cutover_until_it_is_repaired() -> Result<()
     copy.succeed()?;
     ensure!(command("DBSIZE").query::<usize>(&mut connect(&fixture.ring)?)? == fixture.keys.len());
     fixture.compare()
+}
+
+/// After a failover, a server may name the former primary for a moment. Here a redirection names a replica until the move is cancelled.
+#[test]
+#[ignore = "needs redis-server: make unit-system"]
+fn replica_that_was_named_as_a_primary_does_not_block_the_cutover() -> Result<()> {
+    let mut fixture = Fixture::start(&[])?;
+    let moving = fixture.start_move("{empty}", SPARE)?;
+    fixture.cluster.add_replica(SPARE, OWNER)?;
+    wait_for_replica(&fixture.cluster.servers[SPARE], &fixture.cluster.servers[OWNER])?;
+    let mut copy = fixture.start_copy(&[])?;
+    copy.wait_for("all keys are equal")?;
+    execute(&fixture.cluster.servers[OWNER], &format!("CLUSTER SETSLOT {} STABLE", moving.slot))?;
+    fixture.set("{a}0", "new")?;
+    fixture.cut_over(copy)
 }
 
 #[test]
