@@ -114,6 +114,11 @@ impl Server {
         self.info.is_replica()
     }
 
+    /// Whether this server is a replica, and `other` is the primary of the same history.
+    pub fn is_replica_of(&self, other: &Self) -> bool {
+        self.is_replica() && !other.is_replica() && self.info.replication_id == other.info.replication_id
+    }
+
     /// Returns the server's replication offset, or zero if it reports none. Fails if the server's role or history has changed since
     /// its feed started, or if it has lost its primary.
     pub async fn offset(&mut self) -> Result<u64, SourceError> {

@@ -158,14 +158,18 @@ impl Topology {
         owners.get(range).map_or(0, |(_, server)| *server)
     }
 
-    /// Returns the indexes of the servers whose keys must be counted and scanned. This omits a cluster's replicas without slots.
-    ///
-    /// Such a replica is followed if a server that has not yet learned of a failover names it as a primary. It has only copies of
-    /// the new primary's keys, which a scan would mistake for stray keys.
+    /// Returns the indexes of the servers whose keys must be counted and scanned.
     pub fn servers_with_keys(&self) -> Vec<usize> {
-        let has_only_copies =
-            |server: usize| !self.is_standalone() && self.servers[server].is_replica() && !self.owns_slots(server);
-        (0..self.servers.len()).filter(|&server| !has_only_copies(server)).collect()
+        (0..self.servers.len()).filter(|&server| !self.has_only_copies(server)).collect()
+    }
+
+    /// Whether `server` is a cluster's replica without slots, whose primary is followed too.
+    ///
+    /// Such a replica is followed if a server that has not yet learned of a failover names it as a primary. A scan would mistake its
+    /// keys for stray keys. If its primary is not followed, they are stray keys, and only the replica shows them.
+    fn has_only_copies(&self, server: usize) -> bool {
+        let is_primary_followed = self.servers.iter().any(|primary| self.servers[server].is_replica_of(primary));
+        !self.is_standalone() && !self.owns_slots(server) && is_primary_followed
     }
 
     /// Starts a scan, which looks for stray keys again. Returns the indexes of the servers, in an order in which the scan misses no
@@ -173,7 +177,7 @@ impl Topology {
     pub fn start_scan(&mut self) -> Vec<usize> {
         self.stray_keys = None;
         // A replication stream reports each key that arrives. An importer without one is scanned again after all owners.
-        let importers = self.layout.importers.values().copied();
+        let importers = self.layout.importers.values().copied().filter(|&server| !self.has_only_copies(server));
         let again: BTreeSet<usize> =
             importers.filter(|&server| self.servers[server].feed.position().is_none()).collect();
         self.servers_with_keys().into_iter().chain(again).collect()

@@ -182,6 +182,31 @@ fn replica_that_was_named_as_a_primary_does_not_block_the_cutover() -> Result<()
     fixture.cut_over(copy)
 }
 
+/// No server names the importer's successor, so only the former importer, which is now its replica, shows the keys that have moved.
+#[test]
+#[ignore = "needs redis-server: make unit-system"]
+fn failover_of_an_importer_without_slots_blocks_the_cutover_until_it_is_repaired() -> Result<()> {
+    let mut fixture = Fixture::start(&[])?;
+    let cluster = &fixture.cluster;
+    cluster.add_replica(SPARE, NEW_PRIMARY)?;
+    let moving = fixture.start_move("{a}", NEW_PRIMARY)?;
+    cluster.move_keys(&moving, 10)?;
+    wait_for_replica(&cluster.servers[SPARE], &cluster.servers[NEW_PRIMARY])?;
+    execute(&cluster.servers[SPARE], "CLUSTER FAILOVER TAKEOVER")?;
+    cluster.wait_for_agreement()?;
+    // A primary without slots does not follow its successor by itself, and must be empty to become a replica.
+    execute(&cluster.servers[NEW_PRIMARY], "FLUSHALL")?;
+    cluster.add_replica(NEW_PRIMARY, SPARE)?;
+    wait_for_replica(&cluster.servers[NEW_PRIMARY], &cluster.servers[SPARE])?;
+    let mut copy = fixture.start_copy(&["--once"])?;
+    copy.wait_for("its keys cannot be read")?;
+    execute(&cluster.servers[OWNER], &format!("CLUSTER SETSLOT {} STABLE", moving.slot))?;
+    copy.wait_for("to which no server redirects")?;
+    cluster.finish_move(fixture.start_move("{a}", SPARE)?)?;
+    copy.succeed()?;
+    fixture.compare()
+}
+
 #[test]
 #[ignore = "needs redis-server: make unit-system"]
 fn disputed_slot_blocks_the_cutover_with_a_remedy() -> Result<()> {
