@@ -10,6 +10,8 @@ cd "${BASH_SOURCE[0]%/*}/../.."
 export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-${XDG_CACHE_HOME:-$HOME/.cache}/annulus/target}
 export PATH=$CARGO_TARGET_DIR/debug:$PATH
 source tests/manual/samples.sh
+# The directory for the files that the commands write. `on_kubernetes` replaces it with one of its own.
+scratch=${TMPDIR:-/tmp}
 
 # Prints the contents of a page's sh blocks, which are run as one script.
 scripts_of() { blocks_in sh <"docs/$1.md"; }
@@ -17,7 +19,7 @@ scripts_of() { blocks_in sh <"docs/$1.md"; }
 # Fills in the host name and the time to restore, and makes the commands write their files to $scratch.
 adapt_commands() {
   sed -E -e "s/HOST/${HOST-}/g" -e "s/--until [0-9][^ ]*/--until ${UNTIL-}/" \
-    -e "s|/tmp/|${scratch-}/|g" -e "s| > ([a-z.-]+)\$| > ${scratch-}/\1|"
+    -e "s|/tmp/|$scratch/|g" -e "s| > ([a-z.-]+)\$| > $scratch/\1|"
 }
 
 # run_page PAGE [LINES]: runs the commands of a page. Commands that would run until interrupted are stopped after a timeout.
