@@ -6,6 +6,7 @@ It lists the linked crates at their versions in Cargo.lock, the Rust standard li
 Usage: components.py VERSION TARGET PACKAGE..., with the paths of the shared libraries on standard input
 """
 
+import hashlib
 import json
 import platform
 import subprocess
@@ -44,7 +45,7 @@ def crates(target: str, programs: list[str]) -> list[dict]:
 
 
 def shared_libraries(paths: set[str]) -> list[dict]:
-    """Returns a component for each Debian package that provides one of these shared libraries."""
+    """Returns a component for each Debian package that provides one of these shared libraries, and for each library without one."""
     distribution = platform.freedesktop_os_release()["ID"]
     found = {}
     for path in paths:
@@ -60,7 +61,9 @@ def shared_libraries(paths: set[str]) -> list[dict]:
                 found[package] = {"type": "library", "name": package, "version": version, "purl": purl}
                 break
         else:
-            sys.exit(f"components.py: no Debian package provides {path}")
+            # For example, libgcc_s of a compiler that was installed by other means.
+            hashes = [{"alg": "SHA-256", "content": hashlib.sha256(Path(path).read_bytes()).hexdigest()}]
+            found[Path(path).name] = {"type": "library", "name": Path(path).name, "hashes": hashes}
     return [found[name] for name in sorted(found)]
 
 

@@ -63,12 +63,19 @@ libraries_of() {
 
 # install_program ARCH FILE ROOT DIRECTORY: copies a binary into a directory of a root file system, and adds its shared libraries.
 install_program() {
-  local library
+  local libraries library libc destination
   copy_stripped "$1" "$2" "$3$4"
-  while read -r library; do
+  # A static binary has no libraries.
+  libraries=$(libraries_of "$1" "$2") || return 0
+  libc=$(grep '/libc\.so' <<<"$libraries")
+  for library in $libraries; do
+    # An image has no ld.so.cache, so the loader searches only its default directories, such as that of libc. The loader's own
+    # path is fixed in the binary.
+    destination=${libc%/*}/${library##*/}
+    [[ $library != */ld-* ]] || destination=$library
     # The libraries of another architecture are below /usr/CPU-linux-gnu on this machine.
-    install -D "$library" "$3${library#"/usr/$(cpu_of "$1")-linux-gnu"}"
-  done < <(libraries_of "$1" "$2")
+    install -D "$library" "$3${destination#"/usr/$(cpu_of "$1")-linux-gnu"}"
+  done
 }
 
 # Installs Buildah if it is missing, and fails if it is too old.
