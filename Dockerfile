@@ -6,7 +6,7 @@
 # images/build.sh, which `make release` and the tests use, replaces the stage `compiled` with binaries from the host.
 
 # An image with Rust, a C compiler, Bash and glibc 2.34 or later.
-ARG BUILDER=docker.io/library/rust:1.95.0-slim-bookworm
+ARG BUILDER=docker.io/library/rust:1.100.1-slim-bookworm
 
 FROM ${BUILDER} AS compiled
 # The Cargo profile: release, or fast for link-time optimization.

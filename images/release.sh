@@ -35,7 +35,7 @@ main() {
   # Report missing tools before the first long compilation.
   need_buildah
   tests/setup/packages.sh python3=python3
-  python3 -c 'import tomllib' || die "needs Python 3.11 or later"
+  python3 -c 'import sys; sys.exit(sys.version_info < (3, 14))' || die "needs Python 3.14 or later"
   for arch in "${architectures[@]}"; do need_toolchain "$arch"; done
   work=$(mktemp -d)
   trap 'remove_work "$work"' EXIT

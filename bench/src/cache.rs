@@ -8,7 +8,7 @@ use crate::ring::{Launcher, Ring};
 use crate::systems::{Process, connect, wait_until_ready};
 use anyhow::{Context, ensure};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use redis::{Connection, InfoDict};
 use std::path::{Path, PathBuf};
 use std::process::Command;

@@ -9,7 +9,7 @@ use crate::ring::{Launcher, Ring};
 use crate::systems::node_binary;
 use anyhow::{Context, anyhow, bail, ensure};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};

@@ -4,8 +4,8 @@ use crate::report::disk_chart;
 use crate::ring::Launcher;
 use crate::systems::connect;
 use anyhow::{Context, ensure};
+use rand::Rng;
 use rand::rngs::SmallRng;
-use rand::{RngCore, SeedableRng};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
@@ -106,7 +106,7 @@ fn write_until_stopped(
     is_stopped: &AtomicBool,
 ) -> anyhow::Result<()> {
     let mut connection = connect(address)?;
-    let (mut random, mut value) = (SmallRng::from_os_rng(), vec![0; arguments.value_bytes]);
+    let (mut random, mut value) = (rand::make_rng::<SmallRng>(), vec![0; arguments.value_bytes]);
     while !is_stopped.load(Relaxed) {
         let mut pipeline = redis::pipe();
         for _ in 0..PIPELINE {

@@ -114,8 +114,14 @@ fn write_and_remove_file(directory: &Path) -> std::io::Result<()> {
 }
 
 /// Logs at level INFO, except for the lsm-tree crate, which at that level logs each tree that it opens or compacts.
+///
+/// On a host with many CPUs, `lsm_tree::tree` also warns for each tree that the cache's shards are too small for large filters. The
+/// engine partitions the filters of all large tables, so that warning does not apply.
 fn default_log_filter() -> Targets {
-    Targets::new().with_default(Level::INFO).with_target("lsm_tree", Level::WARN)
+    Targets::new()
+        .with_default(Level::INFO)
+        .with_target("lsm_tree", Level::WARN)
+        .with_target("lsm_tree::tree", Level::ERROR)
 }
 
 /// Memory to allow for each runtime thread, because the allocator reserves memory per thread. A container with too little memory

@@ -72,7 +72,7 @@ fn writer_process() {
         let write = |writer: u64, first: u64| {
             let committer = committer.clone();
             tokio::spawn(async move {
-                for number in first.. {
+                for number in first..=u64::MAX {
                     let changes = changes(writer, number);
                     let bytes = changes.iter().map(Mutation::len_bytes).sum();
                     let reservation = committer.reserve(bytes).await.unwrap();

@@ -13,7 +13,7 @@ if [[ $ANNULUS_TARGET == local ]]; then
   tests/cluster/tools.sh &
   tools_pid=$!
 fi
-[[ -d $CARGO_TARGET_DIR/debug/deps ]] || echo "compiling Annulus: the first build takes about 10 minutes on two cores" >&2
+[[ -d $CARGO_TARGET_DIR/debug/build ]] || echo "compiling Annulus: the first build takes about 10 minutes on two cores" >&2
 # All packages are selected, so that shared crates have the same features in each build.
 cargo "$@" --workspace --locked
 [[ -z $tools_pid ]] || wait "$tools_pid"

@@ -166,7 +166,7 @@ async fn presented_certificates(kvc: &Kvc, authorities: &str) -> anyhow::Result<
     for authority in CertificateDer::pem_slice_iter(authorities.as_bytes()) {
         roots.add(authority?)?;
     }
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = annulus_pki::crypto_provider();
     let client = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
     let client = TlsConnector::from(Arc::new(client.with_root_certificates(roots).with_no_client_auth()));
     let mut certificates = Vec::new();

@@ -5,11 +5,11 @@ cd "${BASH_SOURCE[0]%/*}/../.."
 cache=${XDG_CACHE_HOME:-$HOME/.cache}/annulus
 target=aarch64-apple-darwin
 
-rust=$(tests/setup/conda.sh rust 1.96.0 "rust-std-$target")
+[[ -d $(rustc --print sysroot)/lib/rustlib/$target ]] || rustup target add "$target"
 # Zig compiles the C code of dependencies.
-zig=$(tests/setup/pip.sh zig cargo-zigbuild==0.24.1 ziglang==0.16.0)
+zig=$(tests/setup/pip.sh zig cargo-zigbuild==0.25.1 ziglang==0.17.1)
 
-export PATH=$zig:$rust:$PATH CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-$cache/target}/macos RUSTFLAGS='-D warnings'
+export PATH=$zig:$PATH CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-$cache/target}/macos RUSTFLAGS='-D warnings'
 unset RUSTC_WORKSPACE_WRAPPER
 cargo-zigbuild check --locked --quiet --profile try --target "$target" --package annulus-node --package kubectl-annulus
 echo "annulus-node and kubectl-annulus compile for $target"

@@ -12,7 +12,7 @@ use annulus_tests::capacity::eventually;
 use annulus_tests::kvc::sibling_binary;
 use annulus_tests::ring::Ring;
 use anyhow::{Context, ensure};
-use rand::{Rng, SeedableRng, rngs::StdRng};
+use rand::{RngExt, SeedableRng, rngs::StdRng};
 use redis::{Commands, Connection, Value, cmd};
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};

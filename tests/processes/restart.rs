@@ -4,7 +4,7 @@
 use annulus_tests::ring::{Ring, signal};
 use anyhow::ensure;
 use nix::sys::signal::Signal::SIGTERM;
-use rand::{Rng, SeedableRng, rngs::StdRng};
+use rand::{RngExt, SeedableRng, rngs::StdRng};
 use redis::{Connection, RedisResult, cmd, pipe};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};

@@ -10,7 +10,7 @@ use annulus_tests::ring::runs;
 use anyhow::{Context, Result, ensure};
 use fixture::{ADMIN, Fixture, cluster, command, send, user_line};
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng, rngs::StdRng};
+use rand::{RngExt, SeedableRng, rngs::StdRng};
 use redis::{Cmd, Connection, ConnectionLike, Value};
 use serde_json::json;
 

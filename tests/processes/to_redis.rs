@@ -5,7 +5,7 @@ use annulus_tests::kvc::sibling_binary;
 use annulus_tests::redis_server::RedisServer;
 use annulus_tests::ring::Ring;
 use anyhow::ensure;
-use rand::RngCore;
+use rand::Rng;
 use redis::{Commands, Connection, Value, cmd};
 use std::fs::File;
 use std::process::Command;

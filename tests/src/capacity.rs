@@ -3,7 +3,7 @@
 
 use anyhow::{Context, bail, ensure};
 use rand::rngs::SmallRng;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use redis::{Cmd, Connection, Value};
 use std::collections::BTreeMap;
 use std::io::{Read, Write};

@@ -203,8 +203,11 @@ pub fn is_settled(cluster: &KeyValueCluster, replicas: i32) -> bool {
 /// Fails if it has not been built.
 pub fn sibling_binary(name: &str) -> anyhow::Result<std::path::PathBuf> {
     let exe = std::env::current_exe()?;
-    let profile_directory =
-        exe.parent().and_then(|deps| deps.parent()).context("the test binary is not in a target directory")?;
+    // Cargo puts a test's executable somewhere below PROFILE/build.
+    let build_directory = exe.ancestors().find(|directory| directory.ends_with("build"));
+    let profile_directory = build_directory
+        .and_then(|build| build.parent())
+        .context("the test binary is not in a target directory")?;
     if std::env::var_os("ANNULUS_PROGRAMS_BUILT").is_none() {
         static IS_BUILT: std::sync::OnceLock<bool> = std::sync::OnceLock::new();
         ensure!(*IS_BUILT.get_or_init(|| build_programs(profile_directory)), "the binaries cannot be built");

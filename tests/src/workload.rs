@@ -9,7 +9,7 @@
 use crate::latencies::{Latencies, RecentLatencies};
 use crate::ledger::{Ledger, Tally, Verdict, value};
 use anyhow::{Context, ensure};
-use rand::{Rng, SeedableRng, rngs::StdRng};
+use rand::{RngExt, SeedableRng, rngs::StdRng};
 use redis::aio::{ConnectionManager, ConnectionManagerConfig};
 use redis::{Client, Cmd, FromRedisValue};
 use std::collections::BTreeMap;

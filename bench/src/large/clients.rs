@@ -6,7 +6,7 @@ use crate::systems::connect;
 use anyhow::{Context, ensure};
 use hdrhistogram::Histogram;
 use rand::rngs::SmallRng;
-use rand::{Rng, RngCore, SeedableRng};
+use rand::{Rng, RngExt, SeedableRng};
 use std::time::Instant;
 
 pub const VALUE_BYTES: usize = 500;
@@ -106,7 +106,7 @@ impl Load {
         address: &str,
         is_over: &dyn Fn() -> bool,
     ) -> anyhow::Result<(Histogram<u64>, Option<String>)> {
-        let (mut connection, mut random) = (connect(address)?, SmallRng::from_os_rng());
+        let (mut connection, mut random) = (connect(address)?, rand::make_rng::<SmallRng>());
         let (mut latency, mut value) = (Histogram::new(SIGNIFICANT_DIGITS)?, [0; VALUE_BYTES]);
         let mut request = || {
             let key = KeySpace::key(random.random_range(0..self.keys));

@@ -4,7 +4,7 @@ use super::{Distribution, Mix, Workload};
 use crate::keys::KeySpace;
 use crate::systems::RespTarget;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::sync::Arc;
 
 /// Generates the requests of one client.

@@ -39,13 +39,16 @@ impl Delays {
         let [source, library, slow_sync_file] = ["delays.c", "delays.so", "slow"].map(|name| directory.join(name));
         fs::write(&source, include_str!("delays.c"))?;
         let mut compile = Command::new("cc");
-        compile.args(["-O2", "-Wall", "-Werror", "-shared", "-fPIC", "-o"]).args([&library, &source]).args([
-            format!("-DSLOW_SYNC_FILE=\"{}\"", slow_sync_file.display()),
-            format!("-DDELAY_US={}", DELAY.as_micros()),
-            format!("-DPEER_PORT={peer_port}"),
-            format!("-DPROXY_PORT={}", peer_port + PROXY_OFFSET),
-            format!("-DNODES={nodes}"),
-        ]);
+        compile
+            .args(["-std=gnu23", "-O2", "-Wall", "-Werror", "-shared", "-fPIC", "-o"])
+            .args([&library, &source])
+            .args([
+                format!("-DSLOW_SYNC_FILE=\"{}\"", slow_sync_file.display()),
+                format!("-DDELAY_US={}", DELAY.as_micros()),
+                format!("-DPEER_PORT={peer_port}"),
+                format!("-DPROXY_PORT={}", peer_port + PROXY_OFFSET),
+                format!("-DNODES={nodes}"),
+            ]);
         ensure!(compile.status().context("running cc")?.success(), "cc failed");
         let is_network_slow = Arc::new(AtomicBool::new(false));
         for port in peer_port..peer_port + nodes {

@@ -45,6 +45,7 @@ fn settings<'a, K: FromStr>(
 /// Returns the HTTP client's options. The public CA certificates are embedded, because the node image has no CA bundle.
 fn client_options(environment: &BTreeMap<String, String>) -> Result<ClientOptions, String> {
     // Ignore the error, which only means that rustls already has a default crypto provider.
+    #[expect(deprecated, reason = "ring lacks post-quantum algorithms, but the other libraries use it too")]
     let _ = rustls::crypto::ring::default_provider().install_default();
     let mut options = ClientOptions::new().with_timeout(REQUEST_TIMEOUT);
     for certificate in webpki_root_certs::TLS_SERVER_ROOT_CERTS {

@@ -55,6 +55,7 @@ struct Verifier {
 impl Tls {
     /// Reads the settings from the environment. `host` is the host in the source's URL.
     pub fn new(host: &str, environment: &Environment) -> anyhow::Result<Self> {
+        #[expect(deprecated, reason = "ring lacks post-quantum algorithms, but the other libraries use it too")]
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let server_name = variable(environment, "REDIS_SERVER_NAME")
             .map(|name| ServerName::try_from(name.to_owned()).context("REDIS_SERVER_NAME is not a host name"))

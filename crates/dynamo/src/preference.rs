@@ -23,7 +23,7 @@ use std::fmt;
 pub struct MemberIndex(pub u16);
 
 /// Some members, such as the replicas of a key. Up to eight need no allocation.
-pub type Members = smallvec::SmallVec<[MemberIndex; 8]>;
+pub type Members = smallvec::SmallVec<MemberIndex, 8>;
 
 impl fmt::Display for MemberIndex {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -9,7 +9,7 @@
 //! it responds, a fallback substitutes for at most one member, and a member of the list never counts as a fallback.
 
 use crate::preference::{MemberIndex, Members};
-use smallvec::{Array, SmallVec};
+use smallvec::SmallVec;
 
 /// The result of sending a write to one member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -83,16 +83,16 @@ impl List {
 /// Counts the copies of one write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WriteQuorum {
-    lists: SmallVec<[List; 1]>,
+    lists: SmallVec<List, 1>,
     sloppy: bool,
     stored: Members,
     /// (member, the fallback that holds a hint for it), in order of arrival.
-    hinted: SmallVec<[(MemberIndex, MemberIndex); 2]>,
+    hinted: SmallVec<(MemberIndex, MemberIndex), 2>,
     failed: Members,
     /// Pairs (grantor, holder) of read leases. The grantor's copy counts only once the holder has the write too. `None` stands for a
     /// holder that is not a replica. Such a holder never gets the write, so the grantor's copy counts only after a call to
     /// `ignore_lease_holders`.
-    leases: SmallVec<[(MemberIndex, Option<MemberIndex>); 2]>,
+    leases: SmallVec<(MemberIndex, Option<MemberIndex>), 2>,
 }
 
 impl WriteQuorum {
@@ -402,7 +402,7 @@ pub(crate) fn sorted(mut members: Members) -> Members {
 }
 
 /// Appends `new` unless it is already present.
-fn push_unique<A: Array<Item: PartialEq>>(known: &mut SmallVec<A>, new: A::Item) {
+fn push_unique<T: PartialEq, const N: usize>(known: &mut SmallVec<T, N>, new: T) {
     if !known.contains(&new) {
         known.push(new);
     }

@@ -122,7 +122,7 @@ impl Ranking {
     /// Returns all replicas, the best first. Equal penalties keep the order of the list.
     #[must_use]
     pub fn order(&self, list: &[MemberIndex]) -> Members {
-        let mut ordered = Members::from_slice(list);
+        let mut ordered = Members::from(list);
         if !self.standings.is_empty() {
             ordered.sort_by_key(|&member| self.penalty(list, member));
         }

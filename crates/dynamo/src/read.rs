@@ -193,7 +193,7 @@ pub struct ReadMachine {
     wanted: Wanted,
     lease: Lease,
     /// The queries that the caller has yet to take, the next one first.
-    due: SmallVec<[Due; 4]>,
+    due: SmallVec<Due, 4>,
     unqueried: Members,
     /// The members that have been sent a query, in order.
     queried: Members,

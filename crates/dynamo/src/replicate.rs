@@ -123,7 +123,7 @@ pub struct WriteMachine {
     future_timestamp: Hlc,
     is_claimed: bool,
     /// The actions that the caller has yet to start, the oldest first.
-    actions: SmallVec<[Action; 5]>,
+    actions: SmallVec<Action, 5>,
     /// Number of actions that have not ended, including those in `actions`.
     unfinished_actions: usize,
 }
@@ -367,7 +367,7 @@ fn placement(view: &RingView, token: Token) -> &Placement {
 }
 
 /// Returns the current and any pending preference list of a token's partition, each with its write quorum.
-fn lists(view: &RingView, token: Token, copies: Option<u8>) -> SmallVec<[(&[MemberIndex], usize); 2]> {
+fn lists(view: &RingView, token: Token, copies: Option<u8>) -> SmallVec<(&[MemberIndex], usize), 2> {
     let write_quorum = |list: &[MemberIndex]| {
         let (_, w) = view.ring().quorums.for_list(list.len());
         copies.map_or(w, usize::from)

@@ -117,7 +117,7 @@ pub struct Item {
 }
 
 /// The items of a batch, which usually writes one key.
-pub type Items = smallvec::SmallVec<[Item; 1]>;
+pub type Items = smallvec::SmallVec<Item, 1>;
 
 impl Item {
     fn without_object(&self) -> Self {

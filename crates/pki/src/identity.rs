@@ -30,7 +30,7 @@ impl Identity {
     /// # Errors
     /// Fails with a [`PkiError`] if any of these checks fails.
     pub fn new(cluster: &str, bundle: &Bundle, now: UnixTime) -> Result<Self, PkiError> {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = crate::crypto_provider();
         let mut roots = RootCertStore::empty();
         for authority in parse_certificates("ca.crt", &bundle.authorities)? {
             roots.add(authority)?;

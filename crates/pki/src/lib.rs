@@ -34,7 +34,9 @@ pub use server_certificate::{
 };
 pub use verifier::Role;
 
+use rustls::crypto::CryptoProvider;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 /// An error in creating or loading a certificate, a key or a signature. If a reload fails, the previous credentials stay in use.
 #[derive(Debug, thiserror::Error)]
@@ -64,4 +66,11 @@ pub enum PkiError {
     /// The certificate is expired or not yet valid, does not match the key, or was issued by an untrusted CA.
     #[error("the certificate cannot be used: {0}")]
     Certificate(#[from] rustls::Error),
+}
+
+/// Returns the cryptographic algorithms for TLS connections.
+#[must_use]
+#[expect(deprecated, reason = "ring lacks post-quantum algorithms, but the other libraries use it too")]
+pub fn crypto_provider() -> Arc<CryptoProvider> {
+    Arc::new(rustls::crypto::ring::default_provider())
 }

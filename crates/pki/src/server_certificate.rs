@@ -57,7 +57,7 @@ pub fn client_configuration(authorities: &str) -> Result<ClientConfig, PkiError>
     for authority in parse_certificates("ca.crt", authorities)? {
         roots.add(authority)?;
     }
-    let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+    let builder = ClientConfig::builder_with_provider(crate::crypto_provider());
     let builder = builder.with_protocol_versions(&[&TLS13])?;
     let mut configuration = builder.with_root_certificates(roots).with_no_client_auth();
     // Offer HTTP/2 too: the handshake fails without a common protocol, and older nodes support only HTTP/2.
@@ -103,7 +103,7 @@ impl ServerCertificate {
             check_validity(&current.certificate, now)?;
             return Ok(false);
         }
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = crate::crypto_provider();
         let [certificate, key] = &file_contents;
         let chain = parse_certificates(CERTIFICATE_FILE, certificate)?;
         // Fails if the key does not match the certificate.
@@ -127,7 +127,7 @@ impl ServerCertificate {
 fn check_validity(certificate: &CertifiedKey, time: UnixTime) -> Result<(), PkiError> {
     let leaf = certificate.cert.first().ok_or(rustls::Error::NoCertificatesPresented)?;
     let parsed = EndEntityCert::try_from(leaf).map_err(|_| rustls::Error::from(CertificateError::BadEncoding))?;
-    let algorithms = rustls::crypto::ring::default_provider().signature_verification_algorithms.all;
+    let algorithms = crate::crypto_provider().signature_verification_algorithms.all;
     // No trust anchors or intermediates are passed, so verification always fails. But it checks the validity period first, so any
     // error other than the two below means that the certificate is valid at `time`.
     let verified = parsed.verify_for_usage(algorithms, &[], &[], time, KeyUsage::server_auth(), None, None);

@@ -11,7 +11,7 @@ use annulus_replication::storage::{Engine, Keyspace, MemoryEngine, Mutation, Sca
 use bytes::Bytes;
 use dynamo::anti_entropy::LEAVES;
 use dynamo::token::SLOTS;
-use rand::{Rng, SeedableRng, rngs::StdRng};
+use rand::{RngExt, SeedableRng, rngs::StdRng};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::sleep;

@@ -51,7 +51,7 @@ async fn long_reply_has_the_same_limit_while_another_client_writes_and_in_a_tran
         let in_transaction = count(in_transaction.map(|(elements,)| elements));
         ring.network.latency_ms.store(2, Relaxed);
         let _writing = AbortOnDropHandle::new(tokio::spawn(async move {
-            for number in 0.. {
+            for number in 0..=u64::MAX {
                 query::<()>(&mut writer, &write.replace('@', name).replace('#', &number.to_string())).await;
             }
         }));

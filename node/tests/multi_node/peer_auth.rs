@@ -238,7 +238,7 @@ fn client_trusting(authority: &Authority) -> TlsConnector {
     let mut roots = RootCertStore::empty();
     let authority = CertificateDer::from_pem_slice(authority.certificate().as_bytes()).unwrap();
     roots.add(authority).unwrap();
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = annulus_pki::crypto_provider();
     let client = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();
     TlsConnector::from(Arc::new(client.with_root_certificates(roots).with_no_client_auth()))
 }

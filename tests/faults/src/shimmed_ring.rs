@@ -226,7 +226,10 @@ async fn start_sidecar(nodes: u16) -> anyhow::Result<()> {
 fn compile(output: &str, source: &str, options: &[&str]) -> anyhow::Result<()> {
     let file = format!("{output}.c");
     std::fs::write(&file, source)?;
-    sandbox::run("cc", &[&["-O2", "-Wall", "-Wextra", "-Werror", &file, "-o", output], options].concat())
+    sandbox::run(
+        "cc",
+        &[&["-std=gnu23", "-O2", "-Wall", "-Wextra", "-Werror", &file, "-o", output], options].concat(),
+    )
 }
 
 fn iptables(rule: &str) -> anyhow::Result<()> {

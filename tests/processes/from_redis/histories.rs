@@ -11,7 +11,7 @@ use annulus_tests::redis_server::RedisServer;
 use annulus_tests::ring::{Ring, seeds};
 use anyhow::{Context, Result, ensure};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use redis::Value;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;

@@ -5,7 +5,7 @@ use annulus_tests::redis_server::RedisServer;
 use annulus_tests::ring::{Ring, node_binary, signal};
 use anyhow::{Context, bail, ensure};
 use nix::sys::signal::Signal;
-use rand::{Rng, SeedableRng, rngs::StdRng};
+use rand::{RngExt, SeedableRng, rngs::StdRng};
 use redis::{Connection, Pipeline, Value, cmd, pipe};
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};

@@ -10,7 +10,7 @@ use annulus_tests::ring::{Ring, free_ports, signal, supervise};
 use anyhow::{Context, ensure};
 use nix::sys::signal::Signal;
 use rand::rngs::SmallRng;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use redis::{Commands, Connection};
 use std::time::{Duration, Instant};
 

@@ -1,7 +1,7 @@
 //! A model of one collection. Each operation is also sent to a server, and fails unless the reply agrees with the model.
 
 use anyhow::{Context, Result, bail, ensure};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use redis::{Cmd, Connection, Value, cmd};
 

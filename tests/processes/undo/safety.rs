@@ -8,7 +8,7 @@ use annulus_tests::ring::{Ring, node_binary, runs, signal};
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use redis::{Commands, Connection, cmd, pipe};
 use serde_json::Value;
 use std::collections::BTreeSet;

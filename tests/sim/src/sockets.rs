@@ -33,7 +33,6 @@ pub fn connector(shared: &Arc<Shared>, host: usize) -> Connector {
 }
 
 /// Listens on `port` of the simulated host number `host`, and returns the incoming connections.
-#[must_use]
 pub fn incoming(shared: &Arc<Shared>, host: usize, port: u16) -> Incoming {
     shared.network.lock().listen((host, port));
     Box::pin(Listener { shared: shared.clone(), address: (host, port) })

@@ -54,7 +54,7 @@ pub(super) struct Entry {
 }
 
 /// The values of an entry. There is rarely more than one.
-pub(super) type Values = SmallVec<[Value; 1]>;
+pub(super) type Values = SmallVec<Value, 1>;
 
 impl Object {
     /// Returns whether the object has no state at all, not even a tombstone.

@@ -75,7 +75,7 @@ impl ReplicaLists {
         &self,
         required_acks: usize,
         quorum_size: impl Fn(&AcceptQuorum) -> usize,
-    ) -> SmallVec<[(&[MemberIndex], usize); 2]> {
+    ) -> SmallVec<(&[MemberIndex], usize), 2> {
         self.accepting.iter().map(|list| (list.list.as_slice(), required_acks.max(quorum_size(list)))).collect()
     }
 }

@@ -12,7 +12,7 @@ use crate::object::Object;
 use crate::preference::{MemberIndex, Members};
 use crate::quorum::{Outcome, Progress, ReadQuorum, WriteQuorum, sorted};
 use bytes::Bytes;
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 use std::cmp::Ordering;
 
 /// The value of `required_acks` that requires no more than the usual quorum.
@@ -92,7 +92,7 @@ pub struct Proposer {
 #[derive(Clone, Debug)]
 struct DecidedBatch {
     id: BatchId,
-    keys: SmallVec<[Bytes; 1]>,
+    keys: SmallVec<Bytes, 1>,
     acceptances: Acceptances,
 }
 
@@ -432,7 +432,7 @@ impl Proposer {
                         Ordering::Equal => accepted_by.push(from),
                         Ordering::Greater => {
                             *found = theirs.map(|theirs| *theirs);
-                            *accepted_by = smallvec![from];
+                            *accepted_by = [from].into();
                         }
                     }
                     quorum.add_response(from)

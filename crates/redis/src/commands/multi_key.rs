@@ -185,13 +185,14 @@ pub(crate) async fn msetnx(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
     if arguments.len().is_multiple_of(2) {
         return Err(CommandError::Arity(String::from("msetnx")));
     }
-    for pair in arguments[1..].chunks_exact(2) {
-        if store.read(&pair[0]).await?.visible().is_some() {
+    let (pairs, _) = arguments[1..].as_chunks();
+    for [key, _] in pairs {
+        if store.read(key).await?.visible().is_some() {
             return Ok(Reply::Integer(0));
         }
     }
-    for pair in arguments[1..].chunks_exact(2) {
-        store.overwrite(pair[0].clone(), pair[1].clone(), NO_EXPIRY).await?;
+    for [key, value] in pairs {
+        store.overwrite(key.clone(), value.clone(), NO_EXPIRY).await?;
     }
     Ok(Reply::Integer(1))
 }

@@ -67,7 +67,7 @@ pub(crate) async fn msetex(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
 pub(crate) async fn write_each(store: &Store<'_>, pairs: &[Bytes], expiry: Expiry) -> Result<(), CommandError> {
     // Deduplicate first, so that the last value of a repeated key wins regardless of which write would finish first.
     let pairs: HashMap<Bytes, Bytes> =
-        pairs.chunks_exact(2).map(|pair| (pair[0].clone(), pair[1].clone())).collect();
+        pairs.as_chunks().0.iter().map(|[key, value]| (key.clone(), value.clone())).collect();
     if let Expiry::At(expires_at_ms) = expiry {
         let values = pairs.into_iter().map(|(key, value)| (key, Some(value)));
         let results = store.overwrite_all(values, expires_at_ms).await;

@@ -16,7 +16,7 @@ use bytes::Bytes;
 use dynamo::object::Kind;
 use rand::rngs::StdRng;
 use rand::seq::index::sample;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 /// Maximum number of members that one command may sample with replacement.
 const SAMPLE_COUNT_MAX: i64 = 1 << 20;

@@ -107,7 +107,8 @@ pub(crate) async fn zadd(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply
     if increments && rest.len() > 2 {
         return Err(CommandError::Fixed("ERR INCR option supports a single increment-element pair"));
     }
-    let pairs = rest.chunks_exact(2).map(|pair| Ok((pair[1].clone(), parse_float(&pair[0]).ok_or(NOT_FLOAT)?)));
+    let (pairs, _) = rest.as_chunks();
+    let pairs = pairs.iter().map(|[score, member]| Ok((member.clone(), parse_float(score).ok_or(NOT_FLOAT)?)));
     let pairs: Members = pairs.collect::<Result<_, CommandError>>()?;
     let mut set = SortedSet::open(store, &arguments[1]).await?;
     set.prefetch(&pairs).await?;

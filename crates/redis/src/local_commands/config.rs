@@ -55,8 +55,8 @@ pub(crate) fn is_cluster_wide(arguments: &[Bytes]) -> bool {
 
 /// Returns the value that a `CONFIG SET` gives for `notify-keyspace-events`, if any.
 fn requested_event_classes(arguments: &[Bytes]) -> Option<&Bytes> {
-    let mut pairs = arguments.get(2..)?.chunks_exact(2);
-    pairs.find(|pair| pair[0].eq_ignore_ascii_case(NOTIFICATIONS.as_bytes())).map(|pair| &pair[1])
+    let (pairs, _) = arguments.get(2..)?.as_chunks();
+    pairs.iter().find(|[name, _]| name.eq_ignore_ascii_case(NOTIFICATIONS.as_bytes())).map(|[_, value]| value)
 }
 
 /// Like [`answer`], for a command that involves `notify-keyspace-events`. A new value is persisted in the store, and announced to
@@ -84,7 +84,7 @@ fn set(server: &Server, pairs: &[Bytes]) -> Result<Reply, CommandError> {
     let settings = settings(server);
     let mut seen_names = Vec::new();
     let mut updates = Vec::new();
-    for pair in pairs.chunks_exact(2) {
+    for pair in pairs.as_chunks::<2>().0 {
         let name = pair[0].to_ascii_lowercase();
         let Some((name, current_value)) = settings.iter().find(|(known, _)| known.as_bytes() == name) else {
             return Err(not_settable(&excerpt(Some(&pair[0])).to_ascii_lowercase()));

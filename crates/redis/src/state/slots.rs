@@ -52,7 +52,7 @@ pub(crate) fn slot_ranges(view: &RingView, overview: &Overview) -> Vec<SlotRange
         let mut members = overview.ranking.order(&placement.preference);
         members.retain(|member| reachable(member));
         if members.is_empty() {
-            members.extend_from_slice(&placement.preference);
+            members.extend(&placement.preference);
         }
         let first = partition * slots_per_partition;
         let last = (partition + 1) * slots_per_partition - 1;

@@ -484,8 +484,8 @@ pub(crate) async fn set(
     condition: FieldCondition,
     expiry: Option<Option<u64>>,
 ) -> Result<Option<u64>, CommandError> {
-    let entry = |pair: &[Bytes]| Entry { key: hash_prefixed(&pair[0]), value: pair[1].clone() };
-    let entries: Vec<Entry> = pairs.chunks_exact(2).map(entry).collect();
+    let entry = |[field, value]: &[Bytes; 2]| Entry { key: hash_prefixed(field), value: value.clone() };
+    let entries: Vec<Entry> = pairs.as_chunks().0.iter().map(entry).collect();
     let field_keys: Vec<Bytes> = entries.iter().map(|entry| entry.key.clone()).collect();
     let mut hash = Hash::open_for_update(store, key, &field_keys).await?;
     if condition != FieldCondition::Always {

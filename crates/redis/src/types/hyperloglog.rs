@@ -10,7 +10,7 @@ use super::encoding::hyperloglog::{self, REGISTERS};
 use super::string;
 use crate::keyspace::Store;
 use crate::protocol::error::CommandError;
-use bytes::{Buf, BufMut, Bytes, BytesMut};
+use bytes::{BufMut, Bytes, BytesMut};
 
 /// The base-2 logarithm of the number of registers.
 const REGISTER_BITS: u32 = REGISTERS.ilog2();
@@ -51,9 +51,9 @@ impl Registers {
         let entries =
             value.strip_prefix(SPARSE_MAGIC).filter(|entries| entries.len().is_multiple_of(ENTRY_BYTES))?;
         let mut registers = vec![0; REGISTERS];
-        for mut entry in entries.chunks_exact(ENTRY_BYTES) {
-            let register = registers.get_mut(usize::from(entry.get_u16()))?;
-            *register = entry.get_u8().min(REGISTER_MAX);
+        for &[index_high, index_low, value] in entries.as_chunks::<ENTRY_BYTES>().0 {
+            let register = registers.get_mut(usize::from(u16::from_be_bytes([index_high, index_low])))?;
+            *register = value.min(REGISTER_MAX);
         }
         Some(Self(registers))
     }
@@ -150,12 +150,11 @@ const SEED: u64 = 0xadc8_3b19;
 pub(super) fn murmur(bytes: &[u8], seed: u64) -> u64 {
     const M: u64 = 0xc6a4_a793_5bd1_e995;
     let mut hash = seed ^ (bytes.len() as u64).wrapping_mul(M);
-    let mut words = bytes.chunks_exact(8);
-    for mut word in words.by_ref() {
-        let word = word.get_u64_le().wrapping_mul(M);
+    let (words, rest) = bytes.as_chunks();
+    for &word in words {
+        let word = u64::from_le_bytes(word).wrapping_mul(M);
         hash = (hash ^ (word ^ (word >> 47)).wrapping_mul(M)).wrapping_mul(M);
     }
-    let rest = words.remainder();
     if !rest.is_empty() {
         let mut last = [0; 8];
         last[..rest.len()].copy_from_slice(rest);

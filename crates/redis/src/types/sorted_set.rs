@@ -183,8 +183,8 @@ impl<'a> SortedSet<'a> {
             ranges.iter().flat_map(|&(from, to)| [boundary_key(from), boundary_key(to)]).collect();
         self.trees.prefetch_keys(BY_SCORE, &boundaries).await?;
         let mut ranks = Vec::with_capacity(ranges.len());
-        for pair in boundaries.chunks_exact(2) {
-            ranks.push(self.count_below(&pair[0]).await?..self.count_below(&pair[1]).await?);
+        for [start, end] in boundaries.as_chunks().0 {
+            ranks.push(self.count_below(start).await?..self.count_below(end).await?);
         }
         let visit = |_, entry: Entry| {
             let (member, score) = decode_member(&entry);

@@ -4,7 +4,7 @@ use crate::memory::MemoryStore;
 use crate::transcript::{Client, command};
 use annulus_redis::config::Limits;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::sync::atomic::Ordering::SeqCst;
 
 #[tokio::test]

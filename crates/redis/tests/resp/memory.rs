@@ -330,7 +330,7 @@ impl KeyValue for MemoryStore {
         if keys.iter().any(|key| self.read_only_slots.lock().unwrap().contains(&slot(key))) {
             return Err(RequestError::Unavailable { got: 1, need: 2, missing: String::from("demo-2") });
         }
-        if self.conflicts_left.fetch_update(SeqCst, SeqCst, |left| left.checked_sub(1)).is_ok() {
+        if self.conflicts_left.try_update(SeqCst, SeqCst, |left| left.checked_sub(1)).is_ok() {
             self.rewrite(&keys);
         }
         self.simulate(|| {

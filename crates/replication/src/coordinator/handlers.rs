@@ -81,7 +81,7 @@ impl Coordinator {
     async fn read_for_peer(&self, installed: &InstalledRing, read: &Read) -> Result<reply::Result, ReplicaError> {
         let replica = &self.quorum.replica;
         let tokens =
-            SmallVec::<[Token; 4]>::from_iter(read.items.iter().map(|item| installed.view.token(&item.key)));
+            SmallVec::<Token, 4>::from_iter(read.items.iter().map(|item| installed.view.token(&item.key)));
         if tokens.iter().zip(&read.items).any(|(&token, item)| replica.data.needs_prefetch(token, &item.key)) {
             replica.data.prefetch(read.items.iter().map(|item| &item.key)).await;
         }

@@ -22,7 +22,6 @@ const PREFACE_TIMEOUT: Duration = Duration::from_secs(5);
 const CONNECTIONS_MAX: usize = 4096;
 
 /// Serves the peer streams among the incoming connections until `stop` is cancelled, and returns the other connections for gRPC.
-#[must_use]
 pub fn split_protocols(mut incoming: Incoming, service: Arc<PeerService>, stop: CancellationToken) -> Incoming {
     let (grpc, grpc_rx) = mpsc::channel(1);
     tokio::spawn(async move {

@@ -24,7 +24,7 @@ use tokio::time::sleep;
 /// Interval at which an overdue deletion checks that its member is up.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-type Recipients = SmallVec<[(MemberIndex, Arc<Peer>); 3]>;
+type Recipients = SmallVec<(MemberIndex, Arc<Peer>), 3>;
 
 impl QuorumClient {
     /// Forwards a request to `members`, one at a time. Tries the connected members by rank, and then waits for members that are

@@ -192,7 +192,7 @@ impl QuorumClient {
 
     /// Returns the nodes to which this node has granted a lease on any of these slots.
     pub(crate) fn lease_holders(&self, slots: impl Iterator<Item = u16>) -> Vec<NodeId> {
-        self.replica.read_leases.holders_of_any(&SmallVec::<[u16; 16]>::from_iter(slots), Instant::now())
+        self.replica.read_leases.holders_of_any(&SmallVec::<u16, 16>::from_iter(slots), Instant::now())
     }
 
     /// Revokes the leases that this node has granted on a slot, except the lease of `exempt_holder`, and waits until they have ended.

@@ -8,7 +8,7 @@ use smallvec::SmallVec;
 const TOKEN_BYTES: usize = 8;
 
 /// A storage key that needs no allocation, unless the key is unusually long.
-pub(super) type TemporaryKey = SmallVec<[u8; 64]>;
+pub(super) type TemporaryKey = SmallVec<u8, 64>;
 
 /// Returns the storage key: the big-endian token followed by the key. A partition is thus one contiguous key range, for any
 /// number of partitions.
@@ -23,8 +23,8 @@ pub fn storage_key(token: Token, key: &[u8]) -> Bytes {
 /// Like [`storage_key`], for a key that is not retained.
 pub(super) fn temporary_key(token: Token, key: &[u8]) -> TemporaryKey {
     let mut bytes = TemporaryKey::with_capacity(TOKEN_BYTES + key.len());
-    bytes.extend_from_slice(&token.0.to_be_bytes());
-    bytes.extend_from_slice(key);
+    bytes.extend_from_slice_copy(&token.0.to_be_bytes());
+    bytes.extend_from_slice_copy(key);
     bytes
 }
 

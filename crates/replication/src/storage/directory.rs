@@ -115,7 +115,6 @@ impl DataDirectory {
 
     /// Returns the callback that the engine runs before it splits its data into shards. The callback updates the `format` file, so
     /// that version 0.5.0 and earlier reject the directory.
-    #[must_use]
     pub fn before_split(&self) -> BeforeSplit {
         let path = self.directory.join("format");
         let mark_sharded = move || match read(&path)? {

@@ -45,7 +45,7 @@ impl SummaryLog {
     /// is empty or the log is disabled.
     pub(super) fn record(&self, content: Vec<u8>) -> Option<Mutation> {
         let next = |number| (number > 0 && !content.is_empty()).then_some(number + 1);
-        let key = Self::key(self.next_number.fetch_update(SeqCst, SeqCst, next).ok()?);
+        let key = Self::key(self.next_number.try_update(SeqCst, SeqCst, next).ok()?);
         self.written_bytes.fetch_add(content.len() as u64, SeqCst);
         Some(Mutation::Put { space: Keyspace::Meta, key, value: content.into() })
     }

@@ -171,7 +171,6 @@ impl Tls {
     }
 
     /// Yields the authenticated connections to the peer port, each with the role of its certificate, until the returned stream is dropped.
-    #[must_use]
     pub fn accept_members(self: &Arc<Self>, mut incoming: Incoming) -> Incoming {
         let tls = self.clone();
         let (accepted, receiver) = mpsc::channel(1);
@@ -230,7 +229,6 @@ impl Tls {
 
     /// Uses TLS with clients that start a handshake, unless `mode` disables TLS. If `mode` requires TLS, plaintext clients are sent
     /// `refusal` and disconnected.
-    #[must_use]
     pub fn accept_clients(
         self: &Arc<Self>,
         incoming: Incoming,

@@ -65,7 +65,7 @@ pub(super) struct PendingProposal {
     ballot: BallotNumber,
     /// For each written key, in ascending order, the *progress* of the ballot's actor after the write. Progress is a pair (counter, timestamp) that
     /// increases with each of the actor's writes to the key.
-    written: SmallVec<[(Bytes, (u64, Hlc)); 1]>,
+    written: SmallVec<(Bytes, (u64, Hlc)), 1>,
     /// The replies to send once the proposal is decided.
     replies: Vec<Reply>,
     /// Whether the client asked for acknowledgements from more replicas than a Paxos decision requires.
@@ -144,7 +144,7 @@ impl Transactions {
         }
         let mut objects = std::mem::take(&mut *copies.objects.lock());
         let objects = written.iter().filter_map(|key| objects.remove_entry(key));
-        let (home_writes, other_writes): (SmallVec<[_; 1]>, SmallVec<[_; 1]>) =
+        let (home_writes, other_writes): (SmallVec<_, 1>, SmallVec<_, 1>) =
             objects.partition(|(key, _)| slot(key) == copies.home);
         // Copy the key: the leader retains the keys of its last batch, and a slice would retain the whole request.
         let to_item =

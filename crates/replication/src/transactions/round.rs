@@ -21,7 +21,7 @@ pub(super) struct Round<'a> {
     transactions: &'a Arc<Transactions>,
     placement: &'a SlotPlacement,
     inbox: Arc<Inbox>,
-    sent: SmallVec<[Sent; 2]>,
+    sent: SmallVec<Sent, 2>,
     /// Number of replicas whose response `next` has yet to return.
     outstanding: usize,
 }
@@ -55,7 +55,7 @@ pub(super) struct Unanswered {
 #[derive(Default)]
 struct Inbox(Mutex<(Responses, Option<Waker>)>);
 
-type Responses = SmallVec<[(MemberIndex, Response); 2]>;
+type Responses = SmallVec<(MemberIndex, Response), 2>;
 
 enum Response {
     Answer(Answer),

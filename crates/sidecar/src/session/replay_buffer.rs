@@ -27,7 +27,7 @@ impl ReplayBudget {
     }
 
     fn try_reserve(&self, bytes: usize) -> bool {
-        self.free_bytes.fetch_update(Relaxed, Relaxed, |free| free.checked_sub(bytes)).is_ok()
+        self.free_bytes.try_update(Relaxed, Relaxed, |free| free.checked_sub(bytes)).is_ok()
     }
 
     fn release(&self, bytes: usize) {

@@ -33,7 +33,8 @@ pub(super) fn list() -> anyhow::Result<HashMap<SocketAddr, Connection>> {
         ExtensionFlags, InetRequest, InetResponse, SocketId, StateFlags, nlas::Nla,
     };
     use netlink_packet_sock_diag::{AF_INET, AF_INET6, IPPROTO_TCP, SockDiagMessage};
-    use netlink_sys::{Socket, protocols::NETLINK_SOCK_DIAG};
+    use netlink_sys::Socket;
+    use nix::libc::NETLINK_SOCK_DIAG;
 
     let describe = |response: &InetResponse| {
         let info =

@@ -8,7 +8,7 @@ use http_body_util::{BodyExt, Full};
 use kube::client::{Body, ClientBuilder, DynBody};
 use kube::{Client, Config};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::json;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};

@@ -168,7 +168,7 @@ pub async fn kubelet(client: Client, nodes: SharedNodes) {
     let secrets: Api<Secret> = Api::namespaced(client, NAMESPACE);
     let in_cluster = ListParams::default().labels(&format!("annulus.dev/cluster={NAME}"));
     let (mut rng, tls) = (StdRng::seed_from_u64(1), Acceptor::default());
-    for iteration in 0_u32.. {
+    for iteration in 0..=u32::MAX {
         tokio::time::sleep(Duration::from_millis(20)).await;
         if iteration.is_multiple_of(SECRET_SYNC_ITERATIONS)
             && let Ok(Some(secret)) = secrets.get_opt(&format!("{NAME}-peers")).await

@@ -4,7 +4,7 @@
 use super::faults::Faults;
 use super::fixture::Fixture;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
 use std::time::Instant;
 

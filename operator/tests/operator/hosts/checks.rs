@@ -7,7 +7,7 @@ use crate::rbac::cluster;
 use crate::world::World;
 use annulus_operator::build::{NewVolume, Successor, volume_check_name, volume_check_prefix};
 use annulus_planner::{Action, CheckOutcome, Migration, Reason, VolumeCheck, places_to_avoid};
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 use serde_json::json;
 

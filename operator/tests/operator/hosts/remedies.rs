@@ -8,7 +8,7 @@ use crate::world::World;
 use annulus_planner::{Observation, Pod, Quarantine, Reason, plan};
 use annulus_proto::v1::quarantine;
 use dynamo::token::HashKey;
-use rand::Rng;
+use rand::RngExt;
 
 /// Raises `spec.storage.size` on a class that cannot expand volumes.
 fn raise_size(world: &mut World) {

@@ -7,7 +7,7 @@ use crate::world::World;
 use annulus_operator::events;
 use annulus_planner::{Plan, Reason, places_to_avoid};
 use annulus_proto::v1::Symptom;
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IteratorRandom;
 
 fn codes(plan: &Plan) -> Vec<&str> {

@@ -16,7 +16,7 @@ use dynamo::token::{HashKey, PartitionCount};
 use node::FakeNode;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::collections::{BTreeMap, BTreeSet};
 use uuid::Uuid;
 

@@ -6,7 +6,7 @@
 use annulus_proto::v1::{Moved, NodeStatus, Quarantine, SignedRing, Symptom, Synced, quarantine};
 use dynamo::preference::MemberIndex;
 use dynamo::ring::{Placement, Ring};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use std::collections::{BTreeMap, BTreeSet};
 use uuid::Uuid;

@@ -10,7 +10,7 @@ use super::{FakePod, World};
 use annulus_planner::{
     Action, ObjectsState, Observation, Observed, Plan, Pod, StoredRing, Volume, VolumeCheck, Workload,
 };
-use rand::Rng;
+use rand::RngExt;
 use std::collections::BTreeSet;
 use uuid::Uuid;
 

@@ -238,7 +238,7 @@ impl Client {
             (b"SMEMBERS", Reply::Array(members)) => Some(Contents::Members(members)),
             (b"LRANGE", Reply::Array(items)) => Some(Contents::Items(items)),
             (b"HGETALL" | b"ZRANGE", Reply::Array(items)) => {
-                let pairs = items.chunks_exact(2).map(|pair| (pair[0].clone(), pair[1].clone()));
+                let pairs = items.as_chunks().0.iter().map(|[field, value]| (field.clone(), value.clone()));
                 Some(Contents::Fields(pairs.collect()))
             }
             _ => None,

@@ -44,7 +44,7 @@ struct Query {
     expects_lease: bool,
     read: Read,
     /// For each item, the position of its key, and its hash slot.
-    keys: SmallVec<[(usize, u16); 16]>,
+    keys: SmallVec<(usize, u16), 16>,
 }
 
 struct Group<'a> {
@@ -122,7 +122,7 @@ impl Group<'_> {
         };
         let replicas = quorum.peers.query_order(&self.installed, &self.installed.placement(token).preference);
         let peers = needed - 1;
-        let queries: SmallVec<[usize; 2]> =
+        let queries: SmallVec<usize, 2> =
             replicas.into_iter().filter_map(|member| self.query_for(member)).take(peers).collect();
         if queries.len() < peers || (copy.is_none() && !self.queries[*queries.first()?].expects_lease) {
             return None;

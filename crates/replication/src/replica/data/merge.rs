@@ -184,8 +184,8 @@ impl ObjectStore {
         change: impl FnOnce(Option<Bytes>) -> Result<(Option<Bytes>, Items, R), ReplicaError>,
     ) -> Result<(R, Option<Submitted>), ReplicaError> {
         // The keys of the merged items, and the newest timestamp in each.
-        let mut keys = SmallVec::<[Bytes; 1]>::new();
-        let mut timestamps = SmallVec::<[Option<Hlc>; 1]>::new();
+        let mut keys = SmallVec::<Bytes, 1>::new();
+        let mut timestamps = SmallVec::<Option<Hlc>, 1>::new();
         let change_record = |current: Option<Bytes>| {
             let (record, items, result) = change(current)?;
             let items = items.into_iter().filter(|item| !item.object.is_empty());

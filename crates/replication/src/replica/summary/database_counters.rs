@@ -102,7 +102,7 @@ impl DatabaseCounters {
         let Some(slot) = self.slots.get().map(|slots| &slots[usize::from(slot)]) else { return };
         // Update `newest` first. Then either a concurrent flush sees this write, or the closure below sees that flush.
         slot.newest.fetch_max(after.unwrap_or_default().0, SeqCst);
-        let _ = slot.since_flush.fetch_update(SeqCst, SeqCst, |packed| {
+        let _ = slot.since_flush.try_update(SeqCst, SeqCst, |packed| {
             let flushed_at = Some(Hlc(self.flush_time.load(SeqCst)));
             let (before, after) = (u64::from(before > flushed_at), u64::from(after > flushed_at));
             (packed > 0 && before != after).then(|| {

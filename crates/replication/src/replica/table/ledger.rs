@@ -76,7 +76,7 @@ impl Ledger {
         log.put_u8(delta.database | delta.due_ms.map_or(0, |_| HAS_DUE) | if is_hidden { IS_HIDDEN } else { 0 });
         delta.due_ms.into_iter().for_each(|due_ms| log.put_u64_le(due_ms));
         let length = ENTRY_BYTES_MAX - log.len();
-        submission.log.extend_from_slice(&entry[..length]);
+        submission.log.extend_from_slice_copy(&entry[..length]);
     }
 }
 

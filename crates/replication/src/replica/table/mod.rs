@@ -133,14 +133,7 @@ impl Weighter<Bytes, Cached> for ByteWeighter {
 
 impl Shard {
     fn new(cache_bytes: usize) -> Self {
-        let estimated_items = cache_bytes / 1024;
-        let cache = Cache::with(
-            estimated_items,
-            cache_bytes as u64,
-            ByteWeighter,
-            FxBuildHasher,
-            DefaultLifecycle::default(),
-        );
+        let cache = Cache::with(cache_bytes as u64, ByteWeighter, FxBuildHasher, DefaultLifecycle::default());
         let pending = HashMap::default();
         let digests = Digests::new(cache_bytes);
         Self {

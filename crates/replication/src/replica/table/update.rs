@@ -30,7 +30,7 @@ pub struct RecordChange<R> {
     /// The record's key followed by its new value, in a buffer of their own. `None` leaves the record unchanged.
     pub record: Option<Bytes>,
     /// The objects to merge in the same commit, with their keys, which must be distinct.
-    pub objects: SmallVec<[(TemporaryKey, Bytes); 1]>,
+    pub objects: SmallVec<(TemporaryKey, Bytes), 1>,
     /// The result to return to the caller.
     pub result: R,
 }
@@ -97,13 +97,13 @@ impl Table {
         let RecordChange { record, objects: mut incoming, result } =
             decide(self.current(&record_shard, key)?.map(|hashed| hashed.value))?;
         let overlay = &object_space.overlay;
-        let mut indexes: SmallVec<[usize; 2]> = incoming.iter().map(|(key, _)| overlay.shard_index(key)).collect();
+        let mut indexes: SmallVec<usize, 2> = incoming.iter().map(|(key, _)| overlay.shard_index(key)).collect();
         // Always lock shards in ascending order, to avoid deadlocks.
         indexes.sort_unstable();
         indexes.dedup();
-        let mut shards: SmallVec<[_; 2]> = indexes.iter().map(|&index| overlay.shards[index].lock()).collect();
+        let mut shards: SmallVec<_, 2> = indexes.iter().map(|&index| overlay.shards[index].lock()).collect();
         let position = |key: &[u8]| indexes.partition_point(|&index| index < overlay.shard_index(key));
-        let mut merged = SmallVec::<[_; 1]>::with_capacity(incoming.len());
+        let mut merged = SmallVec::<_, 1>::with_capacity(incoming.len());
         for (key, object) in &mut incoming {
             let old = object_space.current(&shards[position(key)], key)?;
             let new = merge(key, old.as_ref().map(|hashed| hashed.value.clone()), std::mem::take(object))?;

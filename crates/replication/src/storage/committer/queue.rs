@@ -18,9 +18,9 @@ pub(super) const GROUP_BYTES_MAX: usize = 8 << 20;
 /// Changes that must be committed atomically. Those of one key, or of a key and its slot's record, need no allocation.
 #[derive(Default)]
 pub(crate) struct Submission {
-    pub(crate) changes: SmallVec<[Mutation; 2]>,
+    pub(crate) changes: SmallVec<Mutation, 2>,
     /// Entries for the summary log.
-    pub(crate) log: SmallVec<[u8; 32]>,
+    pub(crate) log: SmallVec<u8, 32>,
 }
 
 /// The submissions that are committed together.
