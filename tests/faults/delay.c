@@ -16,7 +16,9 @@
 #include <string.h>
 #include <time.h>
 
-enum { PACKETS_MAX = 1 << 16, SOCKET_BYTES = 64 << 20, NANOSECONDS = 1000000000 };
+constexpr uint32_t PACKETS_MAX = 1 << 16;
+constexpr int SOCKET_BYTES = 64 << 20;
+constexpr int64_t NANOSECONDS = 1'000'000'000;
 
 // The packets that are being held, as a ring buffer in order of arrival.
 static struct {
@@ -27,15 +29,15 @@ static uint64_t arrived, released;
 static int netlink;
 static uint16_t delay_ms;
 
-static void fail(const char *operation) {
+[[noreturn]] static void fail(const char *operation) {
   perror(operation);
   exit(1);
 }
 
-static int64_t now_ns(void) {
+static int64_t now_ns() {
   struct timespec now;
   clock_gettime(CLOCK_MONOTONIC, &now);
-  return now.tv_sec * (int64_t)NANOSECONDS + now.tv_nsec;
+  return now.tv_sec * NANOSECONDS + now.tv_nsec;
 }
 
 // Sends a message with one attribute to the queue.
@@ -56,7 +58,7 @@ static void send_message(uint16_t type, uint16_t attribute, const void *value, u
   if (send(netlink, &message, message.header.nlmsg_len, 0) < 0) fail("send");
 }
 
-static void bind_queue(void) {
+static void bind_queue() {
   netlink = socket(AF_NETLINK, SOCK_RAW, NETLINK_NETFILTER);
   if (netlink < 0) fail("socket");
   if (setsockopt(netlink, SOL_SOCKET, SO_RCVBUFFORCE, &(int){SOCKET_BYTES}, sizeof(int)) != 0) fail("setsockopt");
@@ -68,7 +70,7 @@ static void bind_queue(void) {
 }
 
 // Reads the announcement of a packet. Its first attribute has the packet's ID.
-static void receive_packet(void) {
+static void receive_packet() {
   struct {
     struct nlmsghdr header;
     struct nfgenmsg queue;
@@ -83,11 +85,11 @@ static void receive_packet(void) {
     exit(1);
   }
   packets[arrived % PACKETS_MAX].id = message.packet.packet_id;
-  packets[arrived++ % PACKETS_MAX].due_ns = now_ns() + delay_ms * 1000000LL;
+  packets[arrived++ % PACKETS_MAX].due_ns = now_ns() + delay_ms * 1'000'000LL;
 }
 
 // Releases the packets that are due. Returns the time until the next one is, or a second if none is held.
-static int64_t release_packets(void) {
+static int64_t release_packets() {
   for (; released < arrived; released++) {
     int64_t wait_ns = packets[released % PACKETS_MAX].due_ns - now_ns();
     if (wait_ns > 0) return wait_ns;
@@ -108,6 +110,6 @@ int main(int count, char **arguments) {
   for (;;) {
     int64_t wait_ns = release_packets();
     struct timespec timeout = {.tv_sec = wait_ns / NANOSECONDS, .tv_nsec = wait_ns % NANOSECONDS};
-    if (ppoll(&(struct pollfd){.fd = netlink, .events = POLLIN}, 1, &timeout, NULL) > 0) receive_packet();
+    if (ppoll(&(struct pollfd){.fd = netlink, .events = POLLIN}, 1, &timeout, nullptr) > 0) receive_packet();
   }
 }

@@ -27,7 +27,8 @@ struct control {
   _Atomic int64_t affected_calls;
 };
 
-enum { POLL_INTERVAL_MS = 20, FIRST_SOURCE_ADDRESS = 0x7f000100 };
+constexpr int64_t POLL_INTERVAL_MS = 20;
+constexpr uint32_t FIRST_SOURCE_ADDRESS = 0x7f'00'01'00;
 
 static struct control no_faults;
 static struct control *control = &no_faults;
@@ -35,7 +36,7 @@ static int ordinal = -1;
 static int (*next_clock_gettime)(clockid_t, struct timespec *);
 
 // glibc passes the program's arguments to constructors.
-__attribute__((constructor)) static void map_control_file(int count, char **arguments) {
+[[gnu::constructor]] static void map_control_file(int count, char **arguments) {
   next_clock_gettime = dlsym(RTLD_NEXT, "clock_gettime");
   const char *directory = getenv("FAULT_SHIM_DIRECTORY");
   for (int i = 1; directory && i + 1 < count; i++) {
@@ -46,7 +47,7 @@ __attribute__((constructor)) static void map_control_file(int count, char **argu
   snprintf(path, sizeof path, "%s/node-%d.faults", directory, ordinal);
   int file = open(path, O_RDWR | O_CREAT, 0600);
   if (file < 0 || ftruncate(file, sizeof *control) != 0 ||
-      (control = mmap(NULL, sizeof *control, PROT_READ | PROT_WRITE, MAP_SHARED, file, 0)) == MAP_FAILED) {
+      (control = mmap(nullptr, sizeof *control, PROT_READ | PROT_WRITE, MAP_SHARED, file, 0)) == MAP_FAILED) {
     perror(path);
     _exit(1);
   }

@@ -14,4 +14,4 @@ ssize_t pread64(int file, void *buffer, size_t length, off64_t offset) {
   return syscall(SYS_pread64, file, buffer, length, offset);
 }
 
-ssize_t pread(int file, void *buffer, size_t length, off_t offset) __attribute__((alias("pread64")));
+[[gnu::alias("pread64")]] ssize_t pread(int file, void *buffer, size_t length, off_t offset);
