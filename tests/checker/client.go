@@ -49,7 +49,7 @@ func (c *client) connect() error {
 				return nil
 			}
 			request := []any{"ANNULUS", "CONSISTENCY"}
-			for _, word := range strings.Fields(c.consistency) {
+			for word := range strings.FieldsSeq(c.consistency) {
 				request = append(request, word)
 			}
 			return connection.Do(ctx, request...).Err()
