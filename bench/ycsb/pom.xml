@@ -17,7 +17,7 @@
     <dependency>
       <groupId>software.amazon.cryptools</groupId>
       <artifactId>AmazonCorrettoCryptoProvider</artifactId>
-      <version>2.2.0</version>
+      <version>2.5.0</version>
       <classifier>linux-${machine}</classifier>
       <scope>runtime</scope>
     </dependency>
