@@ -6,5 +6,5 @@ cache=${XDG_CACHE_HOME:-$HOME/.cache}/annulus
 export ANNULUS_NODE=${ANNULUS_NODE:-${CARGO_TARGET_DIR:-$cache/target}/debug/annulus-node}
 
 tests/setup/packages.sh chromium=chromium
-programs=$(tests/setup/pip.sh page playwright==1.55.0 pytest==8.4.2 redis==6.4.0)
+programs=$(tests/setup/pip.sh page playwright==1.66.1 pytest==9.2.0 redis==8.2.1)
 exec "$programs/pytest" -p no:cacheprovider --tb=short tests/page "$@"
