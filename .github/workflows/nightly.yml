@@ -13,7 +13,7 @@ jobs:
     outputs:
       targets: ${{ steps.list.outputs.targets }}
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v6
       - id: list
         run: echo "targets=$(make nightly-targets | jq --compact-output --raw-input 'split(" ")')" >>"$GITHUB_OUTPUT"
 

@@ -18,11 +18,15 @@ jobs:
     permissions:
       contents: read
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v6
       - name: The tag is that of the version
         run: grep -qx "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
+      # The builds of actions/setup-python need a newer glibc than this container has.
+      - uses: mamba-org/setup-micromamba@v2
+      - name: Set up Python
+        run: tests/setup/conda.sh python "$(cat .python-version)" >>"$GITHUB_PATH"
       - run: make release RELEASE=dist
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: dist
           path: dist
@@ -34,8 +38,8 @@ jobs:
       contents: write
       packages: write
     steps:
-      - uses: actions/checkout@v4
-      - uses: actions/download-artifact@v4
+      - uses: actions/checkout@v6
+      - uses: actions/download-artifact@v8
         with:
           name: dist
           path: dist
