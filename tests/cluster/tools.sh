@@ -53,10 +53,10 @@ build_programs() {
 }
 
 need_go() {
-  command -v go >/dev/null || die "needs Go 1.25 or newer, once, to build Kubernetes (https://go.dev/dl)"
+  command -v go >/dev/null || die "needs Go 1.27 or newer, once, to build Kubernetes (https://go.dev/dl)"
   # In the module's directory, this command fails if Go is older than go.mod requires.
   (cd "$script_dir/kube" && go list -m) >/dev/null 2>&1 ||
-    die "$(go version) is too old to build Kubernetes $kubernetes_version: Go 1.25 or newer is needed (https://go.dev/dl)"
+    die "$(go version) is too old to build Kubernetes $kubernetes_version: Go 1.27 or newer is needed (https://go.dev/dl)"
 }
 
 main "$@"

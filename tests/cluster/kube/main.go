@@ -74,8 +74,7 @@ func runHelm() {
 		os.Exit(1)
 	}
 	if err := command.Execute(); err != nil {
-		var failed helm.CommandError
-		if errors.As(err, &failed) {
+		if failed, ok := errors.AsType[helm.CommandError](err); ok {
 			os.Exit(failed.ExitCode)
 		}
 		os.Exit(1)
