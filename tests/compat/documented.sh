@@ -43,9 +43,9 @@ done
 # The shell block under the TLS heading creates a Java trust store. Check that Jedis can connect with it.
 bash -euo pipefail "$work"/blocks/*.sh
 cat >"$work/Trust.java" <<'JAVA'
-class Trust { public static void main(String[] arguments) {
+void main() {
   if (!redis.clients.jedis.RedisClient.create(System.getenv("REDIS_URL")).get("greeting").equals("hello")) throw new AssertionError();
-} }
+}
 JAVA
 java -Djavax.net.ssl.trustStore="$work/trust.p12" -Djavax.net.ssl.trustStorePassword=changeit \
   -cp "$cache/java-src/target/dependency/*" "$work/Trust.java"

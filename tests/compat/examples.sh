@@ -41,8 +41,8 @@ build_program() {
       return
       ;;
     java)
-      printf '%s\n' 'import io.lettuce.core.*; import io.lettuce.core.cluster.*; import java.io.File; import java.time.Duration;' \
-        'class Try { public static void main(String[] arguments) throws Exception {' "$(cat)" '} }' >"$directory/Try.java"
+      printf '%s\n' 'import io.lettuce.core.*; import io.lettuce.core.cluster.*;' \
+        'void main() throws Exception {' "$(cat)" '}' >"$directory/Try.java"
       program=(java -cp "$cache/java-src/target/dependency/*" "$directory/Try.java")
       return
       ;;

@@ -45,15 +45,12 @@ class Redisson:
 
     def __init__(self, cache):
         self.home = cache / TAG
-        self.jdk = self.home / "jdk"
 
     def install(self):
         source = self.home / "source"
         if not source.exists():
             repository = os.environ.get("REDISSON_REPOSITORY", "https://github.com/redisson/redisson")
             subprocess.run(["git", "-c", "advice.detachedHead=false", "clone", "-q", "--depth=1", "--branch", TAG, repository, source], check=True)
-        if not self.jdk.exists():
-            subprocess.run(["micromamba", "create", "-qy", "-p", self.jdk, "-c", "conda-forge", "openjdk=25"], check=True)
         subprocess.run(["mvn", "-q", "-B", "dependency:copy-dependencies", f"-DoutputDirectory={self.home}/lib"], check=True, cwd=ADAPTER)
         tests = source / "redisson/src/test/java"
         for file, patches in PATCHES.items():
@@ -64,7 +61,7 @@ class Redisson:
             (self.home / file).write_text(text)
         originals = [tests / f"{name.replace('.', '/')}.java" for name in CLASSES.values()]
         files = [*PATCHES, *ADAPTER.glob("*.java"), *(file for file in originals if file.name not in PATCHES)]
-        javac = [self.jdk / "bin/javac", *(f"-J{option}" for option in JVM_OPTIONS), "-g", "-nowarn", "-cp", "lib/*", "-d", "classes"]
+        javac = ["javac", *(f"-J{option}" for option in JVM_OPTIONS), "-g", "-nowarn", "-cp", "lib/*", "-d", "classes"]
         subprocess.run([*javac, "-sourcepath", tests, *files], check=True, cwd=self.home)
 
     def run(self, tests, skipped, log):
@@ -72,7 +69,7 @@ class Redisson:
         tests, results = tests or CLASSES, {}
         pattern = "".join(f"(?!.*{re.escape(name)})" for name in skipped) + f"({'|'.join(map(re.escape, tests))})(\\..*)?"
         agent = next(self.home.glob("lib/jmockit-*.jar"))
-        java = [self.jdk / "bin/java", *JVM_OPTIONS, f"-javaagent:{agent}", "-cp", "classes:source/redisson/src/test/resources:lib/*"]
+        java = ["java", *JVM_OPTIONS, f"-javaagent:{agent}", "-cp", "classes:source/redisson/src/test/resources:lib/*"]
         selected = {test.split(".")[0] for test in tests}
         for classes in filter(None, ([CLASSES[name] for name in names if name in selected] for names in PROCESSES)):
             output = subprocess.check_output([*java, "Runner", pattern, *classes], cwd=self.home, stderr=log, text=True)

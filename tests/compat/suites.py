@@ -29,7 +29,7 @@ from redisson import Redisson
 CACHE = pathlib.Path(os.environ.get("XDG_CACHE_HOME", pathlib.Path.home() / ".cache")) / "annulus/compat/suites"
 # The directory suites/, which has the lists of expected failures and a pytest plugin.
 SUITES_DIRECTORY = pathlib.Path(__file__).resolve().with_suffix("")
-PYTEST = ["pytest==9.1.1", "pytest-asyncio", "pytest-mock", "pytest-timeout"]
+PYTEST = ["pytest==9.2.0", "pytest-asyncio", "pytest-mock", "pytest-timeout"]
 
 
 class Pytest:
@@ -137,7 +137,7 @@ class JsonPath:
 
 
 REDIS_PY = ("redis", "8.2.1", ["numpy", "packaging", "pybreaker", "redis-entraid", "ujson", "xxhash", "opentelemetry-sdk"])
-FAKEREDIS = ("fakeredis", "2.42.0", ["hypothesis", "jsonpath-ng", "lupa", "pyprobables", "redis==8.2.1", "valkey"])
+FAKEREDIS = ("fakeredis", "2.42.1", ["hypothesis", "jsonpath-ng", "lupa", "pyprobables", "redis==8.2.1", "valkey"])
 REDIS_PY_TEST_FILES = ["commands", "encoding", "function", "hash", "lock", "monitor", "pipeline", "pubsub", "scripting"]
 SUITES = {
     # Pinned to redis-py 7.1: with 8.2, a race can make an exiting RQ worker wait a minute for its Pub/Sub thread.

@@ -85,7 +85,8 @@ const uses = {
     assert.deepEqual(codes, [200, 200, 200, 200, 200, 429, 429, 429]);
   },
   async connectRedis() {
-    const { RedisStore } = require('connect-redis');
+    // The package has no entry point for `require`, and `import` does not search ANNULUS_MODULES.
+    const { RedisStore } = await import(`${process.env.ANNULUS_MODULES}/node_modules/connect-redis/dist/connect-redis.js`);
     const store = new RedisStore({ client: await nodeRedis(), prefix: 'js:sess:' });
     const call = (method, ...args) => new Promise((resolve, reject) => store[method](...args, (error, value) => (error ? reject(error) : resolve(value))));
     await call('set', unique, { cookie: {}, user: 7 });

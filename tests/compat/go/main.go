@@ -57,7 +57,7 @@ func checkCommands(name string, client redis.UniversalClient) {
 		panic(fmt.Sprint("no nil: ", err))
 	}
 	replies, err := client.Pipelined(ctx, func(pipe redis.Pipeliner) error {
-		for i := 0; i < 300; i++ {
+		for i := range 300 {
 			pipe.Set(ctx, key(fmt.Sprint("p", i)), i, noExpiry)
 			pipe.Get(ctx, key(fmt.Sprint("p", i)))
 		}
@@ -66,14 +66,14 @@ func checkCommands(name string, client redis.UniversalClient) {
 	if err != nil {
 		panic(err)
 	}
-	for i := 0; i < 300; i++ {
+	for i := range 300 {
 		must(replies[2*i+1].(*redis.StringCmd).Result())(fmt.Sprint(i))
 	}
 	client.Del(ctx, key("total"))
 	var workers sync.WaitGroup
-	for worker := 0; worker < 8; worker++ {
+	for range 8 {
 		workers.Go(func() {
-			for i := 0; i < 100; i++ {
+			for range 100 {
 				if err := client.Incr(ctx, key("total")).Err(); err != nil {
 					panic(err)
 				}

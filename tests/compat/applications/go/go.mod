@@ -1,6 +1,6 @@
 module annulus.dev/applications
 
-go 1.26.0
+go 1.27
 
 require (
 	github.com/alexedwards/scs/goredisstore v0.0.0-20250212122300-421ef1d8611c
@@ -14,7 +14,7 @@ require (
 	github.com/hibiken/asynq v0.26.0
 	github.com/redis/go-redis/v9 v9.24.1
 	github.com/redis/rueidis v1.0.80
-	github.com/throttled/throttled/v2 v2.15.0
+	github.com/throttled/throttled/v2 v2.15.1
 	github.com/ulule/limiter/v3 v3.11.2
 )
 

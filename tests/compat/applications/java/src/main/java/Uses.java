@@ -14,6 +14,7 @@ import org.redisson.api.RateType;
 import org.redisson.config.Config;
 import org.springframework.data.redis.cache.RedisCacheConfiguration;
 import org.springframework.data.redis.cache.RedisCacheManager;
+import org.springframework.data.redis.cache.RedisCacheWriter;
 import org.springframework.data.redis.connection.RedisStandaloneConfiguration;
 import org.springframework.data.redis.connection.lettuce.LettuceConnectionFactory;
 import org.springframework.data.redis.core.RedisTemplate;
@@ -120,7 +121,7 @@ public class Uses {
         });
         use("Redisson topic", () -> {
             var got = new CountDownLatch(1);
-            redisson.getTopic("topic").addListener(String.class, (channel, message) -> got.countDown());
+            redisson.getTopic("topic").addListener(String.class, (_, _) -> got.countDown());
             redisson.getTopic("topic").publish("hello");
             expect(true, got.await(10, TimeUnit.SECONDS));
         });
@@ -147,7 +148,9 @@ public class Uses {
             expect("2", template.execute(RedisScript.of("return redis.call('GET', KEYS[1])", String.class), List.of("{s}a")));
         });
         use("Spring cache", () -> {
-            var manager = RedisCacheManager.builder(factory).cacheDefaults(RedisCacheConfiguration.defaultCacheConfig().entryTtl(Duration.ofMinutes(1))).build();
+            // By default, `clear` returns before the keys are deleted.
+            var writer = RedisCacheWriter.create(factory, options -> options.immediateWrites());
+            var manager = RedisCacheManager.builder(writer).cacheDefaults(RedisCacheConfiguration.defaultCacheConfig().entryTtl(Duration.ofMinutes(1))).build();
             var cache = manager.getCache("books");
             cache.clear();
             expect("Emma", cache.get("1", () -> "Emma"));
@@ -185,7 +188,7 @@ public class Uses {
             var got = new CountDownLatch(1);
             var container = new RedisMessageListenerContainer();
             container.setConnectionFactory(factory);
-            container.addMessageListener((message, pattern) -> got.countDown(), new ChannelTopic("spring"));
+            container.addMessageListener((_, _) -> got.countDown(), new ChannelTopic("spring"));
             container.afterPropertiesSet();
             container.start();
             for (int i = 0; i < 50 && got.getCount() > 0; i++) { template.convertAndSend("spring", "hello"); Thread.sleep(100); }
