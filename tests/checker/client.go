@@ -41,6 +41,7 @@ func (c *client) connect() error {
 		DialerRetries:            1,
 		DialerRetryTimeout:       time.Millisecond,
 		PoolSize:                 1,
+		PipelinePoolSize:         -1, // Otherwise pipelines use a connection of their own.
 		ReadTimeout:              replyTimeout,
 		DisableIdentity:          true,
 		MaintNotificationsConfig: &maintnotifications.Config{Mode: maintnotifications.ModeDisabled},
