@@ -68,7 +68,7 @@ add_annulus() {
 
 add_files_of_pause() {
   cp "$script_dir/pause/Containerfile" "$1"
-  gcc -std=gnu23 -Os -static -Wall -Werror -o "$1/pause" "$script_dir/pause/pause.c"
+  gcc -std=c23 -Os -static -Wall -Werror -o "$1/pause" "$script_dir/pause/pause.c"
 }
 
 add_files_of_shell() {

@@ -34,8 +34,7 @@ main() {
   done
   # Report missing tools before the first long compilation.
   need_buildah
-  tests/setup/packages.sh python3=python3
-  python3 -c 'import sys; sys.exit(sys.version_info < (3, 14))' || die "needs Python 3.14 or later"
+  python3 -c 'import sys; sys.exit(sys.version_info < (3, 15))' || die "needs Python 3.15 or later"
   for arch in "${architectures[@]}"; do need_toolchain "$arch"; done
   work=$(mktemp -d)
   trap 'remove_work "$work"' EXIT

@@ -32,7 +32,7 @@ impl Cgroup {
         let (source, slow_disk_library) = (directory.join("slow_disk.c"), directory.join("slow_disk.so"));
         fs::write(&source, include_str!("slow_disk.c"))?;
         let mut compile = Command::new("cc");
-        compile.args(["-std=gnu23", "-O2", "-Wall", "-Werror", "-shared", "-fPIC", "-DREAD_DELAY_US=1000", "-o"]);
+        compile.args(["-std=c23", "-O2", "-Wall", "-Werror", "-shared", "-fPIC", "-DREAD_DELAY_US=1000", "-o"]);
         ensure!(
             compile.arg(&slow_disk_library).arg(&source).status().context("running cc")?.success(),
             "cc failed"

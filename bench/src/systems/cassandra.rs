@@ -41,7 +41,11 @@ impl Cassandra {
             fs::write(home.join("logback.xml"), include_str!("../../ycsb/logback.xml"))?;
             fs::write(home.join("jvm.options"), include_str!("../../ycsb/jvm.options"))?;
             let (mut command, libraries) = (Command::new("env"), libraries.display());
-            command.arg("--chdir").arg(&home).args(["LD_PRELOAD=libjemalloc.so.2", "java", "@jvm.options"]);
+            command.arg("--chdir").arg(&home).args([
+                "LD_PRELOAD=libjemalloc.so.2",
+                &format!("{libraries}/java"),
+                "@jvm.options",
+            ]);
             command.arg(format!("-javaagent:{libraries}/jamm.jar")).args(["-cp", &format!(".:{libraries}/*")]);
             Process::start(command.arg("org.apache.cassandra.service.CassandraDaemon"), &home.join("log"))
         };

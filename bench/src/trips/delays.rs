@@ -40,7 +40,7 @@ impl Delays {
         fs::write(&source, include_str!("delays.c"))?;
         let mut compile = Command::new("cc");
         compile
-            .args(["-std=gnu23", "-O2", "-Wall", "-Werror", "-shared", "-fPIC", "-o"])
+            .args(["-std=c23", "-O2", "-Wall", "-Werror", "-shared", "-fPIC", "-o"])
             .args([&library, &source])
             .args([
                 format!("-DSLOW_SYNC_FILE=\"{}\"", slow_sync_file.display()),

@@ -228,7 +228,7 @@ fn compile(output: &str, source: &str, options: &[&str]) -> anyhow::Result<()> {
     std::fs::write(&file, source)?;
     sandbox::run(
         "cc",
-        &[&["-std=gnu23", "-O2", "-Wall", "-Wextra", "-Werror", &file, "-o", output], options].concat(),
+        &[&["-std=c23", "-O2", "-Wall", "-Wextra", "-Werror", &file, "-o", output], options].concat(),
     )
 }
 
