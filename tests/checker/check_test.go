@@ -255,16 +255,17 @@ func TestManyUnknownTransactionsDoNotTimeOut(t *testing.T) {
 // filter generates the iptables rules that cut one node off from its peers.
 func TestFilterPassesOnlyConnectionsBetweenOtherNodes(t *testing.T) {
 	// The table has the format of /proc/net/tcp. Port 0x2329 (9001) is the peer port of node 0, and 0x232A that of node 1.
+	// The last connection is from the isolated node, and differs from the first only in its source address.
 	table := `sl local_address rem_address st tx_queue:rx_queue tr:when retrnsmt uid timeout inode
-0: 0100007F:8001 0100007F:232A 01 0:0 0:0 0 0 0 11
+0: 0201007F:8001 0100007F:232A 01 0:0 0:0 0 0 0 11
 1: 0100007F:8002 0100007F:2329 01 0:0 0:0 0 0 0 12
-2: 0100007F:8003 0100007F:232A 01 0:0 0:0 0 0 0 13
+2: 0001007F:8001 0100007F:232A 01 0:0 0:0 0 0 0 13
 `
 	want := `*filter
--A INPUT -p tcp --sport 32769 --dport 9002 -j ACCEPT
--A INPUT -p tcp --sport 9002 --dport 32769 -j ACCEPT
--A INPUT -p tcp --sport 1:65535 --dport 9001:9006 -j DROP
--A INPUT -p tcp --sport 9001:9006 --dport 1:65535 -j DROP
+-A INPUT -p tcp -s 127.0.0.1 --sport 9002 -d 127.0.1.2 --dport 32769 -j ACCEPT
+-A INPUT -p tcp -s 127.0.1.2 --sport 32769 -d 127.0.0.1 --dport 9002 -j ACCEPT
+-A INPUT -p tcp --dport 9001:9006 -j DROP
+-A INPUT -p tcp --sport 9001:9006 -j DROP
 COMMIT
 `
 	allowedInodes, isolatedNode, nodeCount := []string{"11", "12"}, 0, 6

@@ -2,8 +2,10 @@ package main
 
 import (
 	"context"
+	"encoding/binary"
 	"errors"
 	"fmt"
+	"net/netip"
 	"os"
 	"os/exec"
 	"os/signal"
@@ -101,29 +103,38 @@ func socketsOf(pid int) []string {
 // filter returns iptables rules that drop all traffic on the peer ports, where node i listens on peerPort+i. A connection is
 // exempt if its socket's inode is in allowed and it does not lead to the isolated node. table is the content of /proc/net/tcp.
 func filter(table string, allowed []string, isolated, nodes int) string {
-	port := func(address string) int {
-		_, hex, _ := strings.Cut(address, ":")
-		port, _ := strconv.ParseUint(hex, 16, 16)
-		return int(port)
-	}
 	var rules []string
-	addRules := func(from, to any, target string) {
-		rules = append(rules, fmt.Sprintf("-A INPUT -p tcp --sport %v --dport %v -j %s\n", from, to, target),
-			fmt.Sprintf("-A INPUT -p tcp --sport %v --dport %v -j %s\n", to, from, target))
-	}
 	for line := range strings.Lines(table) {
 		fields := strings.Fields(line) // 1: local address, 2: remote address, 9: inode
 		if len(fields) < 10 || !slices.Contains(allowed, fields[9]) {
 			continue
 		}
-		local, remote := port(fields[1]), port(fields[2])
-		if peer := remote - peerPort; 0 <= peer && peer < nodes && peer != isolated {
-			addRules(local, remote, "ACCEPT")
+		local, remote := parseAddress(fields[1]), parseAddress(fields[2])
+		if peer := int(remote.Port()) - peerPort; 0 <= peer && peer < nodes && peer != isolated {
+			rules = append(rules, acceptRule(local, remote), acceptRule(remote, local))
 		}
 	}
 	slices.Sort(rules)
-	addRules("1:65535", fmt.Sprintf("%d:%d", peerPort, peerPort+nodes-1), "DROP")
+	for _, option := range []string{"--dport", "--sport"} {
+		rules = append(rules, fmt.Sprintf("-A INPUT -p tcp %s %d:%d -j DROP\n", option, peerPort, peerPort+nodes-1))
+	}
 	return "*filter\n" + strings.Join(rules, "") + "COMMIT\n"
+}
+
+// acceptRule passes one direction of one connection. Ports alone do not identify it: with the shim, each node has its own source
+// address, so the isolated node can get the same source port as another node.
+func acceptRule(from, to netip.AddrPort) string {
+	return fmt.Sprintf("-A INPUT -p tcp -s %v --sport %d -d %v --dport %d -j ACCEPT\n", from.Addr(), from.Port(), to.Addr(), to.Port())
+}
+
+// parseAddress reads an address of /proc/net/tcp, such as 0100007F:2329 for 127.0.0.1:9001.
+func parseAddress(text string) netip.AddrPort {
+	hostHex, portHex, _ := strings.Cut(text, ":")
+	host, _ := strconv.ParseUint(hostHex, 16, 32)
+	port, _ := strconv.ParseUint(portHex, 16, 16)
+	var octets [4]byte
+	binary.NativeEndian.PutUint32(octets[:], uint32(host))
+	return netip.AddrPortFrom(netip.AddrFrom4(octets), uint16(port))
 }
 
 // execute runs a program with stdin as its standard input, and waits for it to exit.
