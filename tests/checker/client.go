@@ -161,6 +161,10 @@ func text(c command, reply any) string {
 
 // outcomeOf returns the outcome that an error reply implies, according to the table of errors in docs/redis.md.
 func outcomeOf(c command, message string) (outcome, error) {
+	// A WATCH has failed earlier on this connection, and go-redis has not sent UNWATCH.
+	if message == "EXECABORT Transaction discarded because a watched key could not be read." {
+		return refused, nil
+	}
 	switch prefix, _, _ := strings.Cut(message, " "); prefix {
 	case "UNCERTAIN", "IOERR":
 		return unknown, nil
