@@ -13,7 +13,7 @@ use crate::protocol::error::{CommandError, excerpt};
 use crate::protocol::reply::Reply;
 use crate::state::clients::Client;
 use crate::state::server::Server;
-use crate::state::slots::{host_and_port, node_id, slot_ranges};
+use crate::state::slots::{host_and_port, node_id, slot_ranges, slots_reply_without_replicas};
 use crate::store::{Overview, RequestError};
 use bytes::Bytes;
 use dynamo::preference::MemberIndex;
@@ -34,6 +34,10 @@ pub(crate) fn answer(server: &Server, client: &Client, arguments: &[Bytes]) -> R
     }
     let ring = || server.store.ring().ok_or(RequestError::NoRing);
     match (subcommand.as_slice(), &arguments[2..]) {
+        // Since version 6.4, node-redis closes its connection to a master that another range lists as a replica.
+        (b"slots", []) if client.names.lock().library.starts_with("node-redis") => {
+            Ok(slots_reply_without_replicas(&*ring()?, &server.store.overview()))
+        }
         (b"slots", []) => Ok(Reply::Encoded(server.slots.get(&*ring()?, &server.store.overview()))),
         (b"shards", []) => {
             let tls = server.store.limits().redis.tls;

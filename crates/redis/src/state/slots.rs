@@ -27,8 +27,8 @@ impl SlotsCache {
         let inputs = (view.epoch(), overview.unreachable.clone(), overview.ranking.clone());
         let mut cached = self.cached.lock();
         cached.take_if(|(cached, _)| *cached != inputs);
-        let (_, reply) =
-            cached.get_or_insert_with(|| (inputs, slots_reply(view, overview).encoded(Protocol::default())));
+        let encode = || slots_reply(view, slot_ranges(view, overview)).encoded(Protocol::default());
+        let (_, reply) = cached.get_or_insert_with(|| (inputs, encode()));
         reply.clone()
     }
 }
@@ -64,7 +64,14 @@ pub(crate) fn slot_ranges(view: &RingView, overview: &Overview) -> Vec<SlotRange
     ranges
 }
 
-fn slots_reply(view: &RingView, overview: &Overview) -> Reply {
+/// Returns a reply to `CLUSTER SLOTS` that lists only the master of each range.
+pub(crate) fn slots_reply_without_replicas(view: &RingView, overview: &Overview) -> Reply {
+    let mut ranges = slot_ranges(view, overview);
+    ranges.iter_mut().for_each(|range| range.members.truncate(1));
+    slots_reply(view, ranges)
+}
+
+fn slots_reply(view: &RingView, ranges: Vec<SlotRange>) -> Reply {
     let node = |member: &Member| {
         let (host, port) = host_and_port(&member.client_address);
         let host = Reply::Text(host.to_owned());
@@ -77,7 +84,7 @@ fn slots_reply(view: &RingView, overview: &Overview) -> Reply {
         let members = range.members.iter().filter_map(|&index| view.member(index));
         Reply::Array(bounds.into_iter().chain(members.map(node)).collect())
     };
-    Reply::Array(slot_ranges(view, overview).into_iter().map(range).collect())
+    Reply::Array(ranges.into_iter().map(range).collect())
 }
 
 /// Returns a member's Redis node ID. It is the incarnation, padded from 32 to 40 hexadecimal digits.

@@ -345,6 +345,15 @@ async fn get_returns_the_newest_sibling_and_set_replaces_all_siblings() {
 }
 
 #[tokio::test]
+async fn cluster_slots_lists_no_replicas_for_node_redis() {
+    let (_server, mut connection) = connect(Limits::default()).await;
+    exchange(&mut connection, b"CLIENT SETINFO LIB-NAME node-redis(shop)\r\n", "+OK\r\n").await;
+    let master = "*4\r\n$9\r\n127.0.0.1\r\n:7001\r\n$40\r\n0000000000000000000000000000000100000000\r\n*0\r\n";
+    let expected = format!("*64\r\n*3\r\n:0\r\n:255\r\n{master}*3\r\n:256\r\n:511\r\n");
+    exchange(&mut connection, b"CLUSTER SLOTS\r\n", &expected).await;
+}
+
+#[tokio::test]
 async fn cluster_commands_present_the_ring_as_redis_cluster() {
     let (server, mut connection) = connect(Limits::default()).await;
     // The node IDs of the test ring's members, `demo-0` to `demo-2`. The ring has 64 partitions of 256 slots each.
