@@ -98,6 +98,11 @@ impl ServerInfo {
         self.role != Role::Primary
     }
 
+    /// Whether this server is a replica, and `other` is the primary of the same history.
+    pub fn is_replica_of(&self, other: &Self) -> bool {
+        self.is_replica() && !other.is_replica() && self.replication_id == other.replication_id
+    }
+
     /// Fails if the server at `address` is a replica that receives no changes, so that its data may be of any age.
     pub fn require_connected(&self, address: &Address) -> Result<(), SourceError> {
         let Role::Replica { upstream, is_connected: false, .. } = &self.role else { return Ok(()) };

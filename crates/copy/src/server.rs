@@ -32,7 +32,7 @@ pub struct Server {
     /// Why the proof is incomplete, so that the cutover must compare all keys.
     pub missing_proof: Option<String>,
     messages: Messages,
-    /// The server's identity and role when its feed started.
+    /// The server's identity and role when its feed started, with its latest replication ID.
     info: ServerInfo,
     /// If the server is a replica, a connection to its primary, unless that cannot be reached.
     primary: Option<Link>,
@@ -114,9 +114,8 @@ impl Server {
         self.info.is_replica()
     }
 
-    /// Whether this server is a replica, and `other` is the primary of the same history.
-    pub fn is_replica_of(&self, other: &Self) -> bool {
-        self.is_replica() && !other.is_replica() && self.info.replication_id == other.info.replication_id
+    pub fn info(&self) -> &ServerInfo {
+        &self.info
     }
 
     /// Returns the server's replication offset, or zero if it reports none. Fails if the server's role or history has changed since
@@ -131,6 +130,8 @@ impl Server {
         if current.is_replica() != self.is_replica() || is_offset_used && !is_same {
             return Err(self.failover());
         }
+        // A primary without a stream gets a new ID with its first replica, and the ID identifies its replicas.
+        self.info.replication_id = current.replication_id;
         Ok(current.offset.unwrap_or_default())
     }
 

@@ -107,7 +107,7 @@ impl Topology {
             topology.layout.owners = topology.follow_owners(ranges).await?;
             topology.probe_all_slots().await?;
             for address in &previous.slotless {
-                topology.follow_if_primary(address).await?;
+                topology.follow_slotless(address).await?;
             }
         }
         topology.is_resumed = topology.servers.iter().all(|server| server.feed.is_resumed())
@@ -168,8 +168,12 @@ impl Topology {
     /// Such a replica is followed if a server that has not yet learned of a failover names it as a primary. A scan would mistake its
     /// keys for stray keys. If its primary is not followed, they are stray keys, and only the replica shows them.
     fn has_only_copies(&self, server: usize) -> bool {
-        let is_primary_followed = self.servers.iter().any(|primary| self.servers[server].is_replica_of(primary));
-        !self.is_standalone() && !self.owns_slots(server) && is_primary_followed
+        !self.is_standalone() && !self.owns_slots(server) && self.follows_primary_of(self.servers[server].info())
+    }
+
+    /// Whether `info` describes a replica whose primary is followed.
+    fn follows_primary_of(&self, info: &ServerInfo) -> bool {
+        self.servers.iter().any(|server| info.is_replica_of(server.info()))
     }
 
     /// Starts a scan, which looks for stray keys again. Returns the indexes of the servers, in an order in which the scan misses no
@@ -302,10 +306,10 @@ impl Topology {
         Ok(owners)
     }
 
-    /// Follows the server at `address` if it is still a primary of a cluster.
-    async fn follow_if_primary(&mut self, address: &Address) -> Result<(), SourceError> {
-        let contact = contact(&self.feeds.config, address).await;
-        if contact.is_ok_and(|contact| !contact.info.is_replica() && !contact.ranges.is_empty()) {
+    /// Follows a server without slots, unless it is unreachable, has left the cluster, or is a replica of a server that is followed.
+    async fn follow_slotless(&mut self, address: &Address) -> Result<(), SourceError> {
+        let Ok(Contact { info, ranges, .. }) = contact(&self.feeds.config, address).await else { return Ok(()) };
+        if !ranges.is_empty() && !self.follows_primary_of(&info) {
             self.follow(ClusterNode { address: address.clone(), id: None }).await?;
         }
         Ok(())

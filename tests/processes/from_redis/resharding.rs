@@ -202,6 +202,10 @@ fn failover_of_an_importer_without_slots_blocks_the_cutover_until_it_is_repaired
     copy.wait_for("its keys cannot be read")?;
     execute(&cluster.servers[OWNER], &format!("CLUSTER SETSLOT {} STABLE", moving.slot))?;
     copy.wait_for("to which no server redirects")?;
+    // No reply names the replica any more, so a new connection must remember it.
+    execute(&cluster.servers[OWNER], "CLIENT KILL USER copy")?;
+    copy.wait_for("lost the connection")?;
+    copy.wait_for("to which no server redirects")?;
     cluster.finish_move(fixture.start_move("{a}", SPARE)?)?;
     copy.succeed()?;
     fixture.compare()
