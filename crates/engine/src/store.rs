@@ -13,7 +13,7 @@ use crate::layout::SplitBoundary;
 use crate::lifecycle::Lifecycle;
 use crate::tree::Tree;
 use fjall::{AbstractTree, Database, OwnedWriteBatch, PersistMode, Readable, SeqNo, Snapshot, UserKey, UserValue};
-use parking_lot::{Mutex, MutexGuard, RwLock};
+use parking_lot::{FairMutex, FairMutexGuard, Mutex, RwLock};
 use std::ops::ControlFlow;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -48,8 +48,8 @@ pub(super) struct Store {
     pub(super) stalled_micros: AtomicU64,
     /// Total size of the memtables that are being flushed.
     flushing_bytes: AtomicU64,
-    /// The writer lock, which serializes commits.
-    writer: Mutex<Writer>,
+    /// The writer lock, which serializes commits. It is fair, because consecutive commits would otherwise starve a flush.
+    writer: FairMutex<Writer>,
     view: RwLock<Arc<View>>,
     /// The sequence numbers of open `RangeSnapshot`s, which are point-in-time snapshots of a key range.
     pins: Mutex<Vec<Weak<SeqNo>>>,
@@ -108,7 +108,7 @@ impl Store {
             committed_bytes: AtomicU64::new(0),
             stalled_micros: AtomicU64::new(0),
             flushing_bytes: AtomicU64::new(0),
-            writer: Mutex::default(),
+            writer: FairMutex::default(),
             view: RwLock::new(Arc::new(View { snapshot: database.snapshot(), boundary })),
             pins: Mutex::default(),
             spaces,
@@ -215,7 +215,7 @@ impl Store {
     }
 
     /// Waits until the memtables are within their limits, then takes the writer lock.
-    pub(super) fn lock_for_commit(&self) -> Result<MutexGuard<'_, Writer>, EngineError> {
+    pub(super) fn lock_for_commit(&self) -> Result<FairMutexGuard<'_, Writer>, EngineError> {
         while self.memtable_bytes() > self.write_buffer_bytes.saturating_mul(STALL_ABOVE_BUFFERS)
             || self.largest_memtable_bytes() > STALL_ABOVE_BYTES && self.write_buffer_bytes < u64::MAX
         {
