@@ -87,6 +87,8 @@ pub fn available_bytes() -> u64 {
 /// the kernel's page cache.
 pub fn limit_huge_pages(memory_bytes: u64) {
     if memory_bytes < HUGE_PAGES_MEMORY_BYTES_MIN {
+        // Otherwise the allocator returns memory to the kernel only in whole huge pages.
+        mimalloc::option_set_enabled(mimalloc::sys::mi_option_allow_thp, false);
         #[cfg(target_os = "linux")]
         if let Err(error) = nix::sys::prctl::set_thp_disable(true) {
             tracing::debug!(%error, "cannot turn off transparent huge pages");
