@@ -63,10 +63,12 @@ libraries_of() {
 
 # install_program ARCH FILE ROOT DIRECTORY: copies a binary into a directory of a root file system, and adds its shared libraries.
 install_program() {
-  local libraries library libc destination
+  local headers libraries library libc destination
   copy_stripped "$1" "$2" "$3$4"
-  # A static binary has no libraries.
-  libraries=$(libraries_of "$1" "$2") || return 0
+  headers=$(readelf --program-headers "$2")
+  # A static binary has no loader and no libraries.
+  [[ $headers == *INTERP* ]] || return 0
+  libraries=$(libraries_of "$1" "$2")
   libc=$(grep '/libc\.so' <<<"$libraries")
   for library in $libraries; do
     # An image has no ld.so.cache, so the loader searches only its default directories, such as that of libc. The loader's own
