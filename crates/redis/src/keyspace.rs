@@ -95,10 +95,16 @@ impl<'a> Store<'a> {
 
     /// See [`CommandStore::spend_steps`].
     pub(crate) fn spend_steps(&self, steps: usize) -> Result<(), RequestError> {
+        self.spend_time_slice(steps)?;
+        self.inner.spend_steps(steps)
+    }
+
+    /// Counts steps towards `steps_left`, but not towards the limit of a program.
+    pub(crate) fn spend_time_slice(&self, steps: usize) -> Result<(), RequestError> {
         if self.steps_left.is_some_and(|left| left.fetch_sub(steps.cast_signed(), Relaxed) < steps.cast_signed()) {
             return Err(RequestError::Overloaded("the command needs another thread"));
         }
-        self.inner.spend_steps(steps)
+        Ok(())
     }
 
     /// Creates a view of a database with the cluster's default consistency.

@@ -1,8 +1,8 @@
 //! Keeps a read of many elements, such as a large `SUNION`, from blocking a runtime thread.
 //!
-//! Such a command yields between batches of pages, but then sorts or combines all elements without yielding. If
-//! reading the pages has already used up the command's time slice, the command therefore restarts on another
-//! thread. A read that is about to parse a large JSON document also restarts on another thread.
+//! Such a command yields between batches of pages, but then sorts or combines all elements without yielding. It therefore
+//! restarts on another thread before it reads many pages, or once it has used up its time slice. Time alone would not suffice,
+//! because sorting can take much longer than reading. A read that is about to parse a large JSON document also restarts.
 
 use crate::catalogue::table::{Access, Spec};
 use crate::commands::dispatch;

@@ -18,6 +18,9 @@ const YIELD_PAGES_MIN: usize = 16;
 const YIELD_LOOKUPS: usize = 1024;
 /// This many lookups in a tree count as one page towards the time slice of a program.
 const LOOKUPS_PER_PAGE: usize = 16;
+/// Each page counts as this many [steps](crate::store::CommandStore::spend_steps) towards the time slice of a read outside a program.
+/// The read then restarts on another thread before it fetches more than 512 pages.
+const READ_STEPS_PER_PAGE: usize = 1024;
 /// Number of [possibly large](PageRef::may_be_large) pages in the first batch. Later batches get more such pages,
 /// as long as the batches turn out to be small.
 const LARGE_PAGES_INITIAL: usize = 4;
@@ -112,6 +115,7 @@ impl Collection<'_> {
         mut pages: Vec<PageRef>,
         bytes_max: usize,
     ) -> Result<bool, CommandError> {
+        self.store.spend_time_slice(pages.len() * READ_STEPS_PER_PAGE)?;
         // A program never waits for a read, so it loses nothing by reading large pages one at a time.
         let large_pages_max = if self.store.inner.cluster().is_some() { BATCH_PAGES_MAX } else { 1 };
         let nearest = Consistency { read: Some(1), ..Consistency::default() };
