@@ -106,7 +106,8 @@ fn write_until_stopped(
     is_stopped: &AtomicBool,
 ) -> anyhow::Result<()> {
     let mut connection = connect(address)?;
-    let (mut random, mut value) = (rand::make_rng::<SmallRng>(), vec![0; arguments.value_bytes]);
+    let mut random: SmallRng = rand::make_rng();
+    let mut value = vec![0; arguments.value_bytes];
     while !is_stopped.load(Relaxed) {
         let mut pipeline = redis::pipe();
         for _ in 0..PIPELINE {

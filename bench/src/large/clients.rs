@@ -106,8 +106,10 @@ impl Load {
         address: &str,
         is_over: &dyn Fn() -> bool,
     ) -> anyhow::Result<(Histogram<u64>, Option<String>)> {
-        let (mut connection, mut random) = (connect(address)?, rand::make_rng::<SmallRng>());
-        let (mut latency, mut value) = (Histogram::new(SIGNIFICANT_DIGITS)?, [0; VALUE_BYTES]);
+        let mut connection = connect(address)?;
+        let mut random: SmallRng = rand::make_rng();
+        let mut latency = Histogram::new(SIGNIFICANT_DIGITS)?;
+        let mut value = [0; VALUE_BYTES];
         let mut request = || {
             let key = KeySpace::key(random.random_range(0..self.keys));
             if self.writes {
