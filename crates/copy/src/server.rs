@@ -31,6 +31,8 @@ pub struct Server {
     pub node_id: Option<String>,
     /// Why the proof is incomplete, so that the cutover must compare all keys.
     pub missing_proof: Option<String>,
+    /// Whether the server may have keys that no other followed server has. If so, the migration cannot continue without it.
+    pub may_have_own_keys: bool,
     messages: Messages,
     /// The server's identity and role when its feed started, with its latest replication ID.
     info: ServerInfo,
@@ -95,7 +97,16 @@ impl Server {
         } else {
             Messages::Subscribed(Listener::start(endpoint, feeds.cutover_request.clone()).await)
         };
-        Ok(Self { reader: Reader::new(link), feed, messages, node_id: None, missing_proof, info, primary })
+        Ok(Self {
+            reader: Reader::new(link),
+            feed,
+            messages,
+            node_id: None,
+            missing_proof,
+            may_have_own_keys: true,
+            info,
+            primary,
+        })
     }
 
     pub fn address(&self) -> &Address {

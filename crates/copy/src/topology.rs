@@ -71,10 +71,16 @@ pub struct ResumeState {
     positions: Vec<Arc<StreamPosition>>,
     /// All servers of the source. They are tried if the configured server is unreachable.
     addresses: BTreeSet<Address>,
-    /// The servers without slots. They may still have keys of a move that a failover has interrupted.
-    slotless: Vec<Address>,
+    slotless: Vec<Slotless>,
     /// The last layout, unless the caller has yet to learn of a change.
     layout: Option<Layout<Address>>,
+}
+
+/// A server without slots. No reply may name it, although it can have keys of a move that a failover has interrupted.
+struct Slotless {
+    address: Address,
+    /// See [`Server::may_have_own_keys`].
+    may_have_own_keys: bool,
 }
 
 /// The first server that a new connection has reached.
@@ -106,9 +112,16 @@ impl Topology {
         } else {
             topology.layout.owners = topology.follow_owners(ranges).await?;
             topology.probe_all_slots().await?;
-            for address in &previous.slotless {
-                topology.follow_slotless(address).await?;
+            for Slotless { address, may_have_own_keys } in &previous.slotless {
+                if let Err(error) = topology.follow_slotless(address).await
+                    && *may_have_own_keys
+                {
+                    return Err(SourceError::Transient(format!(
+                        "{address} may have keys that no other server has, and cannot be read ({error}). If it is gone for good, restart the migration"
+                    )));
+                }
             }
+            topology.check_for_own_keys().await?;
         }
         topology.is_resumed = topology.servers.iter().all(|server| server.feed.is_resumed())
             && previous.layout == Some(topology.layout_by_address());
@@ -118,10 +131,14 @@ impl Topology {
 
     /// Returns the state that is needed to reconnect and resume.
     pub fn resume_state(&self) -> ResumeState {
-        let slotless = (0..self.servers.len()).filter(|&server| !self.owns_slots(server));
+        let slotless = self.servers.iter().enumerate().filter(|(index, _)| !self.owns_slots(*index));
+        let slotless = slotless.map(|(_, server)| Slotless {
+            address: server.address().clone(),
+            may_have_own_keys: server.may_have_own_keys,
+        });
         let is_settled = self.change.is_none() && self.inconsistency().is_none();
         ResumeState {
-            slotless: slotless.map(|server| self.servers[server].address().clone()).collect(),
+            slotless: slotless.collect(),
             positions: self.servers.iter().filter_map(|server| server.feed.position().cloned()).collect(),
             addresses: self.servers.iter().map(Server::address).chain(&self.replicas).cloned().collect(),
             layout: is_settled.then(|| self.layout_by_address()),
@@ -240,7 +257,19 @@ impl Topology {
             // Only another scan can show that the stray keys are gone.
             self.change = Some(STRAY_KEYS);
         }
-        self.probe(self.layout.importers.keys().copied().collect()).await
+        self.probe(self.layout.importers.keys().copied().collect()).await?;
+        self.check_for_own_keys().await
+    }
+
+    /// Updates [`Server::may_have_own_keys`] for all servers of a cluster.
+    async fn check_for_own_keys(&mut self) -> Result<(), SourceError> {
+        for server in 0..self.servers.len() {
+            let is_importer = self.layout.importers.values().any(|importer| *importer == server);
+            self.servers[server].may_have_own_keys = self.owns_slots(server)
+                || is_importer
+                || !self.has_only_copies(server) && !self.servers[server].reader.keyspace().await?.is_empty();
+        }
+        Ok(())
     }
 
     /// Finds all moving slots. This costs a request for each slot, so it is done only on connecting and at the cutover.
@@ -280,6 +309,7 @@ impl Topology {
     /// Records a redirection, and returns the index of the server that it names.
     pub async fn follow_redirect(&mut self, redirect: &Redirect) -> Result<usize, SourceError> {
         let server = self.follow(ClusterNode { address: redirect.address.clone(), id: None }).await?;
+        self.servers[server].may_have_own_keys = true;
         let is_known = match redirect.kind {
             RedirectKind::Ask => self.layout.importers.insert(redirect.slot, server) == Some(server),
             // A `MOVED` to the known owner is no change: an importer sends it if the request lacks a successful
@@ -306,10 +336,11 @@ impl Topology {
         Ok(owners)
     }
 
-    /// Follows a server without slots, unless it is unreachable, has left the cluster, or is a replica of a server that is followed.
+    /// Follows a server without slots, unless it has left the cluster, or is a replica of a server that is followed.
     async fn follow_slotless(&mut self, address: &Address) -> Result<(), SourceError> {
-        let Ok(Contact { info, ranges, .. }) = contact(&self.feeds.config, address).await else { return Ok(()) };
-        if !ranges.is_empty() && !self.follows_primary_of(&info) {
+        let (mut link, info) = identify(&self.feeds.config, address).await?;
+        let has_left = link.request(&[b"CLUSTER", b"SLOTS"]).await?.elements().is_empty();
+        if !has_left && !self.follows_primary_of(&info) {
             self.follow(ClusterNode { address: address.clone(), id: None }).await?;
         }
         Ok(())

@@ -4,8 +4,9 @@ use super::connect;
 use super::deployments::{
     Cluster, MANUAL_LOGIN, Move, Router, command, create_manual_user, execute, scans, wait_for_replica,
 };
-use super::world::CopyProcess;
+use super::world::{CopyProcess, wait_until};
 use crate::backup::ONE_NODE;
+use annulus_tests::redis_server::RedisServer;
 use annulus_tests::ring::Ring;
 use anyhow::{Context, Result, ensure};
 use redis::Value;
@@ -64,6 +65,17 @@ impl Fixture {
         }
         Ok(())
     }
+}
+
+/// Makes a server unreachable for the copy, but not for the test or the other servers.
+fn lock_out(server: &RedisServer) -> Result<()> {
+    execute(server, "ACL SETUSER copy off")?;
+    execute(server, "CLIENT KILL USER copy")
+}
+
+/// Ends a [`lock_out`].
+fn admit(server: &RedisServer) -> Result<()> {
+    execute(server, "ACL SETUSER copy on")
 }
 
 #[test]
@@ -206,9 +218,53 @@ fn failover_of_an_importer_without_slots_blocks_the_cutover_until_it_is_repaired
     execute(&cluster.servers[OWNER], "CLIENT KILL USER copy")?;
     copy.wait_for("lost the connection")?;
     copy.wait_for("to which no server redirects")?;
+    lock_out(&cluster.servers[NEW_PRIMARY])?;
+    copy.wait_for("may have keys that no other server has")?;
+    admit(&cluster.servers[NEW_PRIMARY])?;
+    copy.wait_for("to which no server redirects")?;
     cluster.finish_move(fixture.start_move("{a}", SPARE)?)?;
     copy.succeed()?;
     fixture.compare()
+}
+
+/// The copy never sees these keys as stray keys, because the importer is already down when the owner stops naming it.
+#[test]
+#[ignore = "needs redis-server: make unit-system"]
+fn importer_that_is_down_blocks_the_cutover_after_its_move_is_cancelled() -> Result<()> {
+    let mut fixture = Fixture::start(&[])?;
+    let moving = fixture.start_move("{a}", NEW_PRIMARY)?;
+    fixture.cluster.move_keys(&moving, 10)?;
+    let mut copy = fixture.start_copy(&[])?;
+    copy.wait_for("all keys are equal")?;
+    lock_out(&fixture.cluster.servers[NEW_PRIMARY])?;
+    copy.wait_for("lost the connection")?;
+    execute(&fixture.cluster.servers[OWNER], &format!("CLUSTER SETSLOT {} STABLE", moving.slot))?;
+    fixture.router.query("SET annulus:switch 1")?;
+    copy.wait_for("may have keys that no other server has")?;
+    fixture.cluster.finish_move(fixture.start_move("{a}", NEW_PRIMARY)?)?;
+    admit(&fixture.cluster.servers[NEW_PRIMARY])?;
+    copy.succeed()?;
+    fixture.compare()
+}
+
+#[test]
+#[ignore = "needs redis-server: make unit-system"]
+fn empty_server_that_becomes_a_disconnected_replica_does_not_block_the_cutover() -> Result<()> {
+    let mut fixture = Fixture::start(&[])?;
+    let moving = fixture.start_move("{empty}", SPARE)?;
+    let mut copy = fixture.start_copy(&[])?;
+    copy.wait_for("all keys are equal")?;
+    let servers = &fixture.cluster.servers;
+    let scans_before = scans(servers)?;
+    for server in [SPARE, OWNER] {
+        execute(&servers[server], &format!("CLUSTER SETSLOT {} STABLE", moving.slot))?;
+    }
+    wait_until("the copy notices that the move is cancelled", || Ok(scans(servers)? != scans_before))?;
+    // With a wrong login, the replica never connects to its primary.
+    execute(&servers[SPARE], "CONFIG SET masteruser unknown masterauth wrong")?;
+    fixture.cluster.add_replica(SPARE, OWNER)?;
+    fixture.set("{a}0", "new")?;
+    fixture.cut_over(copy)
 }
 
 #[test]
