@@ -122,7 +122,7 @@ pub fn run_eviction(arguments: &EvictionArguments) -> anyhow::Result<()> {
     let (step, mut plain) = (bytes / 20 / arguments.value_bytes as u64, Vec::new());
     loop {
         let micros = writers.micros_per_write(step)?;
-        if writers.key_count()? < writers.written {
+        if writers.has_evicted()? {
             break;
         }
         plain.push(micros);
@@ -190,6 +190,16 @@ impl Writers {
 
     fn key_count(&self) -> anyhow::Result<u64> {
         Ok(redis::cmd("DBSIZE").query(&mut connect(&self.addresses[0])?)?)
+    }
+
+    /// The key count cannot tell this, because a node may not have received the latest writes yet.
+    fn has_evicted(&self) -> anyhow::Result<bool> {
+        let mut evicted = 0;
+        for address in &self.addresses {
+            let info: InfoDict = redis::cmd("INFO").arg("stats").query(&mut connect(address)?)?;
+            evicted += info.get::<u64>("evicted_keys").context("a node does not report its evictions")?;
+        }
+        Ok(evicted > 0)
     }
 
     fn cpu_time(&self) -> anyhow::Result<Duration> {
