@@ -49,7 +49,7 @@ pub struct Limits {
     pub hint_bytes_max: u64,
     /// Maximum size of the log of changed keys, in bytes. It never takes more than 2% of the volume.
     pub key_log_bytes_max: u64,
-    /// Writes are rejected when the disk has less free space than this, in bytes.
+    /// Writes are rejected when the disk has less free space than this, in bytes. In cache mode, they may use a quarter of it.
     pub disk_reserve_bytes: u64,
     /// Interval between checks for hints that can be delivered.
     pub hint_delivery_interval: Duration,

@@ -49,7 +49,7 @@ const DELAY_DIVISOR: u64 = 3;
 pub struct Evictor {
     collector: Arc<Collector>,
     replica: Arc<Replica>,
-    /// The free disk space below which the node rejects writes.
+    /// The disk space that eviction and backpressure keep free.
     reserve_bytes: u64,
     backpressure: Arc<Backpressure>,
     peers: Arc<Peers>,
@@ -126,6 +126,7 @@ impl Evictor {
             let space = policy(store).and_then(|policy| self.space(policy));
             let is_behind = space.is_some_and(|space| space.is_nearly_full()) && !self.is_exhausted.load(Relaxed);
             self.backpressure.update(is_behind);
+            self.replica.committer().set_cache_mode(space.is_some());
             sleep(if space.is_some() { CHECK_INTERVAL } else { IDLE_INTERVAL }).await;
         }
     }
@@ -318,7 +319,7 @@ struct CacheSpace {
     live_bytes: u64,
     /// Tombstones, hints and the index. They grow while a member is down, and eviction cannot free them.
     overhead_bytes: u64,
-    /// Maximum size of the LSM tables before writes are refused.
+    /// Maximum size of the LSM tables before they reach the reserve.
     usable_bytes: u64,
     /// The space that clients may still fill. Garbage counts as used until it has been compacted.
     writable_bytes: u64,

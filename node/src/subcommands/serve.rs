@@ -87,7 +87,7 @@ pub struct Arguments {
     /// Maximum number of client connections, RESP and gRPC combined. Default: as many as memory allows, up to 10,000.
     #[arg(long, env = "ANNULUS_CONNECTIONS_MAX")]
     connections_max: Option<usize>,
-    /// Reject writes when the disk has less free space than this, in bytes.
+    /// Reject writes when the disk has less free space than this, in bytes. In cache mode, writes may use a quarter of it.
     #[arg(long, env = "ANNULUS_DISK_RESERVE_BYTES", default_value_t = Limits::default().disk_reserve_bytes)]
     disk_reserve_bytes: u64,
     /// Redis ACL file that defines the users. Without it, clients do not have to authenticate.

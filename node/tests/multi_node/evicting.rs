@@ -2,7 +2,7 @@
 
 use super::cluster::{Cluster, wait_until, with_payload, with_value};
 use super::sick::leads;
-use super::virtual_time::{START_MS, VirtualRing, query};
+use super::virtual_time::{START_MS, VirtualRing, command, query};
 use crate::front_ends::server::open_connection;
 use annulus_node::config::Limits;
 use annulus_replication::storage::{DiskSpace, Engine, Keyspace, ScanRange};
@@ -233,6 +233,30 @@ async fn keys_that_a_slow_node_has_served_as_the_first_replica_are_retained() {
     assert!(!leads(&ring, 2, 0).await);
     evict_on_first_node(&ring).await;
     assert_eq!(query::<usize>(&mut other, &count_hot).await, hot.len());
+    ring.stop().await;
+}
+
+/// A node delays only the writes that arrive after it has found its disk nearly full. Those before can take more than the space left.
+#[tokio::test(start_paused = true)]
+async fn writes_in_flight_may_use_a_quarter_of_the_reserve() {
+    const RESERVE_BYTES: u64 = 100_000_000;
+    let mut ring = virtual_cache(EvictionOrder::AllkeysLrm, &with_value(&Object::default(), 1, START_MS, b"old"));
+    ring.limits.disk_reserve_bytes = RESERVE_BYTES;
+    let set_free_bytes = |ring: &VirtualRing, bytes_free| {
+        let disk = DiskSpace { bytes_free, bytes_total: 4 * RESERVE_BYTES };
+        ring.engines.iter().for_each(|engine| engine.set_disk(disk));
+    };
+    set_free_bytes(&ring, 2 * RESERVE_BYTES);
+    ring.start().await;
+    let mut client = ring.client(0).await;
+    // Let the nodes notice the policy.
+    tokio::time::sleep(Duration::from_secs(2)).await;
+
+    set_free_bytes(&ring, RESERVE_BYTES / 100 * 76);
+    write_keys(&mut client, 0..10, |_| String::new()).await;
+    set_free_bytes(&ring, RESERVE_BYTES / 100 * 50);
+    let error = command("SET key value").exec_async(&mut client).await.unwrap_err();
+    assert!(error.to_string().contains("disk full"), "{error}");
     ring.stop().await;
 }
 

@@ -14,12 +14,15 @@
 //!
 //! The last two rows are checked against `Engine::disk_for_deletions`. It may report more free space than `Engine::disk`, because
 //! it sets less aside for compactions.
+//!
+//! A cache delays writes before they reach the reserve, but cannot delay those that are already in flight. It leaves a quarter of the
+//! configured reserve to these writes, and the table applies to the rest.
 
 use super::error::StorageError;
 use annulus_engine::{DiskSpace, Engine, EngineError};
 use parking_lot::Mutex;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 /// While this much is free above the reserve, the disk cannot fill up within `RECHECK_INTERVAL`.
@@ -49,7 +52,8 @@ pub enum Purpose {
 
 pub(super) struct DiskGuard {
     engine: Arc<dyn Engine>,
-    bytes_reserved: u64,
+    configured_reserve_bytes: u64,
+    is_cache: AtomicBool,
     /// Bytes that must be free above the reserve before new data is admitted again. Zero while the disk is not full.
     headroom_bytes: AtomicU64,
     /// The time until which the disk is assumed to have space.
@@ -57,15 +61,25 @@ pub(super) struct DiskGuard {
 }
 
 impl DiskGuard {
-    pub(super) fn new(engine: Arc<dyn Engine>, bytes_reserved: u64) -> Self {
+    pub(super) fn new(engine: Arc<dyn Engine>, configured_reserve_bytes: u64) -> Self {
         let guard = Self {
             engine,
-            bytes_reserved,
+            configured_reserve_bytes,
+            is_cache: AtomicBool::new(false),
             headroom_bytes: AtomicU64::new(0),
             skip_checks_until: Mutex::default(),
         };
         let _ = guard.update(NO_BYTES);
         guard
+    }
+
+    pub(super) fn set_cache_mode(&self, is_cache: bool) {
+        self.is_cache.store(is_cache, Ordering::Relaxed);
+    }
+
+    fn bytes_reserved(&self) -> u64 {
+        let configured = self.configured_reserve_bytes;
+        if self.is_cache.load(Ordering::Relaxed) { configured / 4 * 3 } else { configured }
     }
 
     /// Checks whether a write may enter the commit queue. Costs one atomic load unless the disk is full.
@@ -76,10 +90,10 @@ impl DiskGuard {
         };
         fits.or_else(|error| match purpose {
             Purpose::NewData => Err(error),
-            Purpose::Handoff => require_free(self.engine.disk(), NO_BYTES, self.bytes_reserved / 8 * 5),
-            Purpose::Rebalancing => require_free(self.engine.disk(), NO_BYTES, self.bytes_reserved / 2),
+            Purpose::Handoff => require_free(self.engine.disk(), NO_BYTES, self.bytes_reserved() / 8 * 5),
+            Purpose::Rebalancing => require_free(self.engine.disk(), NO_BYTES, self.bytes_reserved() / 2),
             Purpose::Deletion => {
-                require_free(self.engine.disk_for_deletions(), NO_BYTES, self.bytes_reserved / 8 * 3)
+                require_free(self.engine.disk_for_deletions(), NO_BYTES, self.bytes_reserved() / 8 * 3)
             }
         })
     }
@@ -89,8 +103,8 @@ impl DiskGuard {
     /// The group that fills the disk is still committed, because rejecting it would fail every write that is queued behind it.
     pub(super) fn check(&self, has_new_data: bool, bytes: u64) -> Result<(), StorageError> {
         self.update(bytes).or_else(|error| match has_new_data {
-            true => require_free(self.engine.disk(), bytes, self.bytes_reserved / 4 * 3).map_err(|_| error),
-            false => require_free(self.engine.disk_for_deletions(), bytes, self.bytes_reserved / 4),
+            true => require_free(self.engine.disk(), bytes, self.bytes_reserved() / 4 * 3).map_err(|_| error),
+            false => require_free(self.engine.disk_for_deletions(), bytes, self.bytes_reserved() / 4),
         })
     }
 
@@ -106,11 +120,11 @@ impl DiskGuard {
         }
         let disk = self.engine.disk();
         let is_ample =
-            |disk: &DiskSpace| disk.bytes_free.saturating_sub(bytes) >= self.bytes_reserved + AMPLE_BYTES;
+            |disk: &DiskSpace| disk.bytes_free.saturating_sub(bytes) >= self.bytes_reserved() + AMPLE_BYTES;
         *self.skip_checks_until.lock() =
             disk.as_ref().is_ok_and(is_ample).then(|| Instant::now() + RECHECK_INTERVAL);
-        let fits = require_free(disk, bytes, self.bytes_reserved);
-        let headroom = bytes.clamp(1, self.bytes_reserved / HEADROOM_DIVISOR + 1);
+        let fits = require_free(disk, bytes, self.bytes_reserved());
+        let headroom = bytes.clamp(1, self.bytes_reserved() / HEADROOM_DIVISOR + 1);
         if fits.is_err() {
             self.headroom_bytes.fetch_max(headroom, Ordering::Relaxed);
         } else if headroom >= self.headroom_bytes.load(Ordering::Relaxed) {

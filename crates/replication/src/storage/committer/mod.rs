@@ -312,6 +312,11 @@ impl Committer {
         self.0.shared.guard.is_full()
     }
 
+    /// Sets whether the node evicts keys. If it does, writes may use a quarter of the disk's reserve.
+    pub fn set_cache_mode(&self, is_cache: bool) {
+        self.0.shared.guard.set_cache_mode(is_cache);
+    }
+
     /// Returns the latency of commits.
     pub(crate) fn latency(&self) -> &Latency {
         &self.0.shared.latency
