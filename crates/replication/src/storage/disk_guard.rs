@@ -31,7 +31,7 @@ const AMPLE_BYTES: u64 = 1 << 30;
 const RECHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A full disk admits data again only when it has *headroom* above the reserve: space for the write that did not fit. The
-/// headroom is capped at about `bytes_reserved / HEADROOM_DIVISOR`.
+/// headroom is capped at about `configured_reserve_bytes / HEADROOM_DIVISOR`.
 const HEADROOM_DIVISOR: u64 = 8;
 
 /// The write size to pass in order to check only the current free space.
@@ -124,7 +124,7 @@ impl DiskGuard {
         *self.skip_checks_until.lock() =
             disk.as_ref().is_ok_and(is_ample).then(|| Instant::now() + RECHECK_INTERVAL);
         let fits = require_free(disk, bytes, self.bytes_reserved());
-        let headroom = bytes.clamp(1, self.bytes_reserved() / HEADROOM_DIVISOR + 1);
+        let headroom = bytes.clamp(1, self.configured_reserve_bytes / HEADROOM_DIVISOR + 1);
         if fits.is_err() {
             self.headroom_bytes.fetch_max(headroom, Ordering::Relaxed);
         } else if headroom >= self.headroom_bytes.load(Ordering::Relaxed) {
@@ -195,6 +195,16 @@ mod tests {
         assert!(guard.admit(Purpose::NewData).is_ok() && guard.check(WITH_DATA, 100).is_ok());
         assert!(guard.check(WITHOUT_DATA, 1).is_ok() && guard.admit(Purpose::NewData).is_err() && guard.is_full());
         set_free_bytes(1100);
+        assert!(guard.admit(Purpose::NewData).is_ok() && !guard.is_full());
+    }
+
+    #[test]
+    fn a_full_disk_recovers_after_the_node_has_become_a_cache() {
+        let (guard, set_free_bytes) = guard(1050);
+        assert!(guard.check(WITH_DATA, 200).is_ok() && guard.is_full());
+        guard.set_cache_mode(true);
+        assert!(!guard.is_full());
+        set_free_bytes(760);
         assert!(guard.admit(Purpose::NewData).is_ok() && !guard.is_full());
     }
 
