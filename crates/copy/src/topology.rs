@@ -76,7 +76,7 @@ pub struct ResumeState {
     layout: Option<Layout<Address>>,
 }
 
-/// A server without slots. No reply may name it, although it can have keys of a move that a failover has interrupted.
+/// A server without slots. It can have keys of a move that a failover has interrupted, even if no reply names it.
 struct Slotless {
     address: Address,
     /// See [`Server::may_have_own_keys`].

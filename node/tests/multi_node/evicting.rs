@@ -236,7 +236,7 @@ async fn keys_that_a_slow_node_has_served_as_the_first_replica_are_retained() {
     ring.stop().await;
 }
 
-/// A node delays only the writes that arrive after it has found its disk nearly full. Those before can take more than the space left.
+/// A node starts to delay writes when its disk is nearly full. The writes that are in flight then may need more space than is left.
 #[tokio::test(start_paused = true)]
 async fn writes_in_flight_may_use_a_quarter_of_the_reserve() {
     const RESERVE_BYTES: u64 = 100_000_000;

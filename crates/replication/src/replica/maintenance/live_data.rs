@@ -11,7 +11,7 @@ use std::time::Duration;
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Reports live data to the engine, and the size of the volume to the hint store, for as long as the node runs. The node
-/// rejects new data when fewer than `reserve_bytes` are free.
+/// rejects or delays new data when fewer than `reserve_bytes` are free.
 pub async fn run_live_data_reporter(replica: Arc<Replica>, reserve_bytes: u64) {
     let live_data_in = |tokens: RangeInclusive<u64>| {
         let [first, last] = [tokens.start(), tokens.end()].map(|&token| usize::from(Token(token).slot()));
