@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 /// Maximum number of concurrent writes.
 const WRITES_IN_FLIGHT_MAX: usize = 256;
-/// Tolerance for comparing expiry times, in milliseconds. They are inexact because the source reports only the remaining TTL.
+/// Tolerance for comparing expiry times, in milliseconds. They are inexact if the source reports only the remaining TTL.
 pub const EXPIRY_TOLERANCE_MS: u64 = 1000;
 
 /// A collection with at least this many elements is read before it is written, because much of it may already be in the cluster.

@@ -23,6 +23,17 @@ const DATABASES_MAX: u64 = 1000;
 pub struct Reader {
     pub link: Link,
     database: u64,
+    /// `None` until the first key is read.
+    expiry_command: Option<ExpiryCommand>,
+}
+
+/// The command that reads a key's expiry.
+#[derive(Clone, Copy)]
+enum ExpiryCommand {
+    /// Returns the exact time. It needs Redis 7, and a permission that the manual of version 0.10.0 did not list.
+    Pexpiretime,
+    /// Returns the remaining time. It is added to the time at which the pipeline started, so the result is slightly early.
+    Pttl,
 }
 
 /// The result of reading keys.
@@ -70,10 +81,28 @@ impl Batch {
     }
 }
 
+impl ExpiryCommand {
+    fn name(self) -> &'static [u8] {
+        match self {
+            Self::Pexpiretime => b"PEXPIRETIME",
+            Self::Pttl => b"PTTL",
+        }
+    }
+
+    /// Converts the command's reply to an expiry time. Returns `None` if the key does not expire.
+    fn expires_at_ms(self, reply: i64, now_ms: u64) -> Option<u64> {
+        let milliseconds = u64::try_from(reply).ok()?;
+        Some(match self {
+            Self::Pexpiretime => milliseconds,
+            Self::Pttl => now_ms + milliseconds,
+        })
+    }
+}
+
 impl Reader {
     /// Wraps a connection that has selected database 0.
     pub fn new(link: Link) -> Self {
-        Self { link, database: 0 }
+        Self { link, database: 0, expiry_command: None }
     }
 
     /// Selects a database. Returns whether it exists.
@@ -146,7 +175,8 @@ impl Reader {
                 batch.found.extend(pipeline.into_iter().map(|key| (key, SourceValue::Missing)));
                 continue;
             }
-            self.read_pipeline(pipeline, redirect, &mut batch).await?;
+            let expiry_command = self.expiry_command(&pipeline[0]).await?;
+            self.read_pipeline(pipeline, expiry_command, redirect, &mut batch).await?;
             // Limit the pipeline's size, because the server buffers all of the pipeline's replies in memory.
             pipeline_keys = (BATCH_BYTES_MAX * batch.found.len() / batch.bytes.max(1)).clamp(1, PIPELINE_KEYS_MAX);
         }
@@ -154,10 +184,26 @@ impl Reader {
         Ok(batch)
     }
 
+    /// Returns the most exact command that the server accepts. The first call tries it on `key`.
+    async fn expiry_command(&mut self, key: &Key) -> Result<ExpiryCommand, SourceError> {
+        if let Some(command) = self.expiry_command {
+            return Ok(command);
+        }
+        let mut requests = Requests::default();
+        requests.add(&[ExpiryCommand::Pexpiretime.name(), &key.name]);
+        let reply = self.link.request_all(&requests).await?.pop().unwrap_or(Reply::Null);
+        // A server checks the command and the permission before it redirects.
+        let is_accepted =
+            matches!(reply, Reply::Number(_)) || Redirect::parse(&reply, self.link.address()).is_some();
+        let command = if is_accepted { ExpiryCommand::Pexpiretime } else { ExpiryCommand::Pttl };
+        Ok(*self.expiry_command.insert(command))
+    }
+
     /// Reads keys of the selected database into `batch`, in one round trip.
     async fn read_pipeline(
         &mut self,
         keys: Vec<Key>,
+        expiry_command: ExpiryCommand,
         redirect: Option<RedirectKind>,
         batch: &mut Batch,
     ) -> Result<(), SourceError> {
@@ -165,7 +211,7 @@ impl Reader {
         let mut requests = Requests::default();
         requests.add(&[b"TIME"]);
         for key in &keys {
-            for command in [b"PTTL", b"DUMP"] {
+            for command in [expiry_command.name(), b"DUMP"] {
                 if is_asking {
                     requests.add(&[b"ASKING"]);
                 }
@@ -177,17 +223,20 @@ impl Reader {
         // Skips the reply to `ASKING`. If that has failed, the server redirects the command.
         let mut next = || replies.nth(usize::from(is_asking)).unwrap_or(Reply::Null);
         for key in keys {
-            let ttl = next();
+            let expiry = next();
             let payload = next();
             let address = self.link.address();
-            if let Some(redirect) = Redirect::parse(&payload, address).or_else(|| Redirect::parse(&ttl, address)) {
+            if let Some(redirect) =
+                Redirect::parse(&payload, address).or_else(|| Redirect::parse(&expiry, address))
+            {
                 batch.redirected.push((key, redirect));
                 continue;
             }
             if let Reply::String(payload) = &payload {
                 batch.bytes += payload.len();
             }
-            batch.found.push((key, parse_value(&ttl.into_result()?, &payload.into_result()?, now_ms)));
+            let value = parse_value(expiry_command, &expiry.into_result()?, &payload.into_result()?, now_ms);
+            batch.found.push((key, value));
         }
         Ok(())
     }
@@ -242,17 +291,14 @@ fn parse_time_ms(time: Reply) -> u64 {
     part(0) * 1000 + part(1) / 1000
 }
 
-/// Converts the replies to `PTTL` and `DUMP` for a key.
-fn parse_value(ttl: &Reply, payload: &Reply, now_ms: u64) -> SourceValue {
-    let (Reply::Number(ttl_ms), Reply::String(payload)) = (ttl, payload) else { return SourceValue::Missing };
+/// Converts the replies to `expiry_command` and `DUMP` for a key.
+fn parse_value(expiry_command: ExpiryCommand, expiry: &Reply, payload: &Reply, now_ms: u64) -> SourceValue {
+    let (&Reply::Number(expiry), Reply::String(payload)) = (expiry, payload) else { return SourceValue::Missing };
     match rdb::restore_at(payload, now_ms) {
-        // -2 means that the key did not exist when `PTTL` ran. It was created just before `DUMP`, so its expiry time is unknown.
-        _ if *ttl_ms == -2 => SourceValue::Missing,
+        // -2 means that the key did not exist yet. It was created just before `DUMP`, so its expiry time is unknown.
+        _ if expiry == -2 => SourceValue::Missing,
         Ok(value) if value.is_empty_collection() => SourceValue::Missing,
-        Ok(value) => {
-            let expires_at_ms = u64::try_from(*ttl_ms).ok().map(|ttl_ms| now_ms + ttl_ms);
-            SourceValue::Value { value, expires_at_ms }
-        }
+        Ok(value) => SourceValue::Value { value, expires_at_ms: expiry_command.expires_at_ms(expiry, now_ms) },
         Err(error) => SourceValue::Unsupported(error.to_string()),
     }
 }
@@ -264,13 +310,15 @@ mod tests {
     #[test]
     fn dumped_value_is_read_with_its_expiry() {
         let payload = Reply::String(rdb::dump(&Value::String(Bytes::from_static(b"x"))));
-        let expiry = |ttl_ms| match parse_value(&Reply::Number(ttl_ms), &payload, 1000) {
+        let expiry = |command, reply| match parse_value(command, &Reply::Number(reply), &payload, 1000) {
             SourceValue::Value { expires_at_ms, .. } => Some(expires_at_ms),
             _ => None,
         };
-        assert_eq!((expiry(-1), expiry(500), expiry(-2)), (Some(None), Some(Some(1500)), None));
-        let corrupt =
-            parse_value(&Reply::Number(-1), &Reply::String(Bytes::from_static(b"no dump of anything")), 0);
+        for (command, reply) in [(ExpiryCommand::Pttl, 500), (ExpiryCommand::Pexpiretime, 1500)] {
+            assert_eq!([-1, reply, -2].map(|reply| expiry(command, reply)), [Some(None), Some(Some(1500)), None]);
+        }
+        let garbage = Reply::String(Bytes::from_static(b"no dump of anything"));
+        let corrupt = parse_value(ExpiryCommand::Pttl, &Reply::Number(-1), &garbage, 0);
         assert!(matches!(corrupt, SourceValue::Unsupported(_)), "{corrupt:?}");
     }
 }

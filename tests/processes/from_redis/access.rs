@@ -50,6 +50,29 @@ fn source_that_cannot_save_is_cut_over() -> Result<()> {
     })
 }
 
+/// Large values make a pipeline of reads take several milliseconds, during which the remaining time of its keys falls.
+#[test]
+#[ignore = "needs redis-server: make unit-system"]
+fn expiry_times_are_exact_if_the_user_may_read_them() -> Result<()> {
+    const EXPIRES_AT_MS: u64 = 4_000_000_000_000;
+    const KEYS: usize = 100;
+    for (without, error_ms_max) in [(&[][..], 0), (&["+pexpiretime"], 1000)] {
+        let source = RedisServer::start(&[])?;
+        let ring = Ring::start(&ONE_NODE)?;
+        create_manual_user(&source, without)?;
+        for key in 0..KEYS {
+            execute(&source, &format!("SET {key} {} PXAT {EXPIRES_AT_MS}", "v".repeat(100_000)))?;
+        }
+        CopyProcess::start_with_env(&source.url(), &ring, &["--once"], &MANUAL_LOGIN)?.succeed()?;
+        let mut client = connect(&ring)?;
+        for key in 0..KEYS {
+            let expires_at_ms: u64 = redis::cmd("PEXPIRETIME").arg(key).query(&mut client)?;
+            ensure!(expires_at_ms.abs_diff(EXPIRES_AT_MS) <= error_ms_max, "{key} expires at {expires_at_ms}");
+        }
+    }
+    Ok(())
+}
+
 /// These sources do not replicate messages to the copy, and Redis 8.8 refuses all subscriptions at `maxmemory`.
 #[test]
 #[ignore = "needs redis-server: make unit-system"]
