@@ -19,7 +19,7 @@ export ANNULUS_PROGRAMS_BUILT := 1
 
 # Using Clippy as the compiler lets lint and tests share one build. It skips some optimisations, so binaries for users and
 # benchmarks are compiled by rustc.
-TESTS := test test-system test-all ci check lint harnesses plant planted-check rustdoc unit unit-system unit-long documentation page reference sim sim-short soak planted faults faults-short faults-planted sick outage linearizability linearizability-short upgrade life e2e e2e-short e2e-hosts demo-check compat compat-long compat-newest fuzz crds bench-short release-check provider archive versions upgrade-chart arm64 keep-release
+TESTS := test test-system test-all ci check lint harnesses plant planted-check rustdoc unit unit-system unit-long documentation page reference sim sim-short soak planted faults faults-short faults-planted sick outage linearizability linearizability-short upgrade life e2e e2e-short e2e-hosts e2e-autoscaler demo-check compat compat-long compat-newest fuzz crds bench-short release-check provider archive versions upgrade-chart arm64 keep-release
 $(TESTS): export RUSTC_WORKSPACE_WRAPPER := $(CURDIR)/tests/runner/rustc.sh
 # CI builds once, so it needs no incremental compilation. Fewer codegen units mean less work, but
 # also less parallelism on more than two CPUs.
@@ -40,7 +40,7 @@ own-artifacts:
 
 # These crash hosts, which is not possible in kind.
 ifndef CONTEXT
-ci test-system test-all e2e e2e-short e2e-hosts documentation: export ANNULUS_TARGET ?= local
+ci test-system test-all e2e e2e-short e2e-hosts e2e-autoscaler documentation: export ANNULUS_TARGET ?= local
 endif
 
 # Leave the cluster up after the demo: make demo KEEP=1
@@ -104,11 +104,12 @@ test-system: ## Tests that need root and Go: large tests, real faults, lineariza
 
 # The targets that CI omits, or runs only in a short form. `make test-all` gives the first kind the CPU time that the others leave.
 CPU_BOUND := sim docs macos-check
-# These run one at a time, because they saturate two CPUs, or allow no request to time out. `cluster-check` inspects directories that all
-# local clusters share.
-EXCLUSIVE := unit-long planted faults faults-planted sick doctor outage linearizability upgrade-oldest arm64 e2e-hosts provider cluster-check
+# These run one at a time, because they saturate two CPUs, measure CPU time, or allow no request to time out. `cluster-check` inspects
+# directories that all local clusters share.
+EXCLUSIVE := unit-long planted faults faults-planted sick doctor outage linearizability upgrade-oldest arm64 compat e2e-hosts e2e-autoscaler \
+	provider cluster-check
 # These mostly wait, and run concurrently with the remaining end-to-end tests.
-WAITING := versions upgrade-chart dockerfile-check release-check documentation compat page bench-short
+WAITING := versions upgrade-chart dockerfile-check release-check documentation page bench-short
 E2E_QUARTERS := e2e-1 e2e-2 e2e-3 e2e-4
 
 # With these variables, a part would test less, or something else.
@@ -370,17 +371,18 @@ page: ## Test the ring page in a real browser: idle, while data moves, and with 
 
 .PHONY: e2e
 e2e: ## End-to-end tests on a real Kubernetes: all, or those whose names contain ONLY
-	names=$$(tests/runner/ignored.sh e2e e2e-short e2e-hosts); tests/e2e/run.sh $(or $(ONLY),$$names)
+	names=$$(tests/runner/ignored.sh e2e e2e-short e2e-hosts e2e-autoscaler); tests/e2e/run.sh $(or $(ONLY),$$names)
 
 .PHONY: $(E2E_QUARTERS)
 $(E2E_QUARTERS): e2e-%:
 	names=$$(tests/runner/ignored.sh e2e | LC_ALL=C sort | sed -n '$*~$(words $(E2E_QUARTERS))p' | xargs); \
 		$(MAKE) --no-print-directory e2e ONLY="$$names"
 
-.PHONY: e2e-short e2e-hosts
+.PHONY: e2e-short e2e-hosts e2e-autoscaler
 e2e-short: ## The most important end-to-end tests: the operator with an API server, scaling, the sidecar and a host crash
 e2e-hosts: ## Crash and drain each host, and destroy its volumes, while no request may fail. Needs an idle machine
-e2e-short e2e-hosts:
+e2e-autoscaler: ## Check that the autoscaler follows a step in the load. Needs an idle machine
+e2e-short e2e-hosts e2e-autoscaler:
 	tests/e2e/run.sh $$(tests/runner/ignored.sh $@)
 
 .PHONY: life

@@ -19,7 +19,7 @@ const METRICS_INTERVAL: Duration = Duration::from_secs(15);
 const STABLE_AFTER: Duration = Duration::from_secs(150);
 
 #[tokio::test]
-#[ignore = "needs a Kubernetes: make e2e"]
+#[ignore = "needs a Kubernetes: make e2e-autoscaler"]
 async fn autoscaler_follows_a_step_in_the_load_without_oscillating() -> anyhow::Result<()> {
     let kvc = cluster("autoscaling", 3, "failureDomain: Pod\nresources: {requests: {cpu: 100m}}").await?;
     let addresses = vec![kvc.address_with_credentials(None).await?];
