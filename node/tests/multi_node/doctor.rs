@@ -6,7 +6,7 @@ use dynamo::ring::{MemberState, RingView};
 use redis::aio::MultiplexedConnection;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
-use tokio::time::sleep;
+use tokio::time::{Instant, advance, sleep, sleep_until};
 
 async fn write_for(client: &mut MultiplexedConnection, seconds: u64) {
     for number in 0..seconds * 10 {
@@ -51,6 +51,48 @@ async fn any_node_names_a_slow_link_for_a_minute_and_then_a_silent_node() {
     ring.isolated.send_replace(Some(2));
     sleep(Duration::from_secs(3)).await;
     assert!(doctor(&ring, 0).await.starts_with("1. No response from node-2."));
+}
+
+/// A hypervisor or a CPU limit pauses a process at regular intervals, which can coincide with the node's own samples.
+#[tokio::test(start_paused = true)]
+async fn short_periodic_pauses_are_no_saturation_but_long_ones_are() {
+    let mut ring = VirtualRing::with_size(3, 64);
+    ring.start().await;
+    let mut client = ring.client(0).await;
+    // A node is saturated only while its clients are active, so keep a request in flight.
+    ring.network.latency_ms.store(20, Relaxed);
+    let writer = tokio::spawn(async move {
+        loop {
+            let () = query(&mut client, "SET key value").await;
+        }
+    });
+    let saturated_seconds = async || -> f64 {
+        let metrics = ring.http_get(0, "/metrics", "").await;
+        let value = metrics.lines().find_map(|line| line.strip_prefix("annulus_saturated_seconds_total "));
+        value.unwrap().parse().unwrap()
+    };
+
+    // Pause for 8 ms of every 100, and shift the pauses every three seconds, until they have met every phase of the samples.
+    let mut next_pause = Instant::now();
+    for _ in 0..25 {
+        for _ in 0..30 {
+            next_pause += Duration::from_millis(100);
+            sleep_until(next_pause).await;
+            advance(Duration::from_millis(8)).await;
+        }
+        next_pause += Duration::from_millis(2);
+    }
+    let seconds = saturated_seconds().await;
+    assert!(seconds <= 0.0, "{seconds}");
+
+    // Pause for half of the time, during ten seconds.
+    for _ in 0..100 {
+        sleep(Duration::from_millis(50)).await;
+        advance(Duration::from_millis(50)).await;
+    }
+    let seconds = saturated_seconds().await;
+    assert!(seconds >= 5.0, "{seconds}");
+    writer.abort();
 }
 
 #[tokio::test(start_paused = true)]

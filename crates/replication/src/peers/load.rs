@@ -8,9 +8,12 @@ use super::Peers;
 use dynamo::fitness::SAMPLE_INTERVAL;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
+use tokio::time::Instant;
 
 /// A timer that fires later than this has waited for the CPU. Rounding alone delays it by up to 2 ms.
 const LATENESS_TOLERATED: Duration = Duration::from_millis(4);
+/// The [probe](Load::next_probe) moves by this much from one interval to the next. With a prime number, it falls into no short cycle.
+const PROBE_STEP: Duration = Duration::from_millis(37);
 /// Number of saturated peers that put this node under pressure. If one were enough, a single hot key would slow
 /// down the clients of all nodes.
 const SATURATED_PEERS_MIN: usize = 2;
@@ -46,12 +49,26 @@ pub trait Clients: Send {
 pub(super) struct Load {
     busy: Samples,
     saturated: Samples,
+    /// The time from the start of the current interval to its [probe](Self::next_probe).
+    probe_offset: Duration,
     /// How long the last commit took.
     pub(super) commit_time: Duration,
 }
 
 impl Load {
-    /// Takes a sample, whose timer was late by `lateness`.
+    /// Returns the *probe* of the interval that starts now: the instant at which to measure how late a timer is.
+    ///
+    /// Its offset varies, because a CPU limit or a hypervisor may pause the process briefly every 100 ms. A fixed offset could meet
+    /// such a pause in every second sample, and a node with little load would count as saturated.
+    pub(super) fn next_probe(&mut self) -> Instant {
+        self.probe_offset += PROBE_STEP;
+        if self.probe_offset >= SAMPLE_INTERVAL {
+            self.probe_offset -= SAMPLE_INTERVAL;
+        }
+        Instant::now() + self.probe_offset
+    }
+
+    /// Takes a sample. The timer at its probe was late by `lateness`.
     pub(super) fn sample(&mut self, peers: &Peers, lateness: Duration, clients: &mut dyn Clients) {
         let replica = &peers.replica;
         let has_queue = replica.reader().take_has_queued()

@@ -32,20 +32,27 @@ pub(super) struct Marker {
 
 impl Marker {
     /// Waits for the end of an interval. Meanwhile, an active node measures its timers and sends pings.
-    pub(super) async fn watch_until(&mut self, peers: &Peers, end: Instant) {
+    ///
+    /// Returns how late the first timer after `probe` has fired. If that timer was already overdue at `probe`, only the rest of its
+    /// delay counts.
+    pub(super) async fn watch_until(&mut self, peers: &Peers, probe: Instant, end: Instant) -> Duration {
         let checked = Vec::from_iter(self.slowness.peers_to_check().filter_map(|member| peers.by_index(member)));
         peers.stalls.set_running(self.is_active);
         if !checked.is_empty() {
             peers.all().iter().for_each(|peer| peer.ping_if_silent_for(PING_INTERVAL));
         }
         let mut next_ping = Instant::now() + PING_INTERVAL;
+        let mut probed_lateness = None;
         loop {
             let due = if self.is_active { end.min(Instant::now() + TIMER_INTERVAL) } else { end };
             sleep_until(due).await;
             let now = Instant::now();
             self.lateness = self.lateness.max((now - due).saturating_sub(TIMER_RESOLUTION));
+            if now >= probe {
+                probed_lateness.get_or_insert(now - due.max(probe));
+            }
             if now >= end {
-                return;
+                return probed_lateness.unwrap_or_default();
             }
             if now >= next_ping {
                 checked.iter().for_each(|peer| peer.ping_if_silent_for(PING_INTERVAL / 2));

@@ -94,11 +94,12 @@ impl Peers {
             let started = Instant::now();
             loop {
                 let due = self.ticker.next_tick(SAMPLE_INTERVAL, Instant::now());
-                monitor.marker.watch_until(&self, due).await;
+                let probe = monitor.load.next_probe();
+                let probed_lateness = monitor.marker.watch_until(&self, probe, due).await;
                 let lateness = due.elapsed();
                 let commit = monitor.sample(&self, lateness).await;
                 monitor.marker.judge(&self, started.elapsed(), commit);
-                monitor.load.sample(&self, lateness, &mut *clients);
+                monitor.load.sample(&self, probed_lateness, &mut *clients);
                 let Some(installed) = self.ring.load() else { continue };
                 let diagnosis = monitor.diagnose(&self, &installed, started.elapsed());
                 self.diagnosis.store(Arc::new(diagnosis));
