@@ -12,6 +12,9 @@ const STALLED_MIN: Duration = Duration::from_secs(1);
 const STALLED_SHARE_MIN: f64 = 0.03;
 /// The share of its period for which a node must have been throttled, saturated, or waiting for slow commits.
 const TIME_SHARE_MIN: f64 = 0.1;
+/// The minimum total time, in addition to [`TIME_SHARE_MIN`]. A node that has just started has a period of only a few seconds, in
+/// which one brief delay would exceed that share.
+const TIME_MIN: Duration = Duration::from_secs(5);
 /// A read from a healthy SSD is faster than this.
 const SLOW_DISK_READ: Duration = Duration::from_micros(2500);
 /// With this share of the requests, a key is *hot*.
@@ -34,8 +37,7 @@ impl Case<'_> {
     }
 
     pub(super) fn find_stalls(&mut self) {
-        let is_throttled =
-            |node: &Figures| share_of_period(node, Duration::from_micros(node.throttled_micros)) >= TIME_SHARE_MIN;
+        let is_throttled = |node: &Figures| is_sustained(node, Duration::from_micros(node.throttled_micros));
         let stalled = |node: &Figures| Distribution::of(&node.stalls).total();
         let has_stalled = |node: &Figures| {
             stalled(node) >= STALLED_MIN && share_of_period(node, stalled(node)) >= STALLED_SHARE_MIN
@@ -107,8 +109,7 @@ impl Case<'_> {
         let large_requests = large.fold(0, |sum: u64, requests| sum.saturating_add(requests.count));
         let nodes = self.unexplained(|node| {
             let commits = Distribution::of(&node.commits);
-            let is_often = commits.share_above(SLOW) >= 0.5
-                || share_of_period(node, commits.total_above(SLOW)) >= TIME_SHARE_MIN;
+            let is_often = commits.share_above(SLOW) >= 0.5 || is_sustained(node, commits.total_above(SLOW));
             is_often
                 && commits.count_above(SLOW).saturating_sub(large_requests) >= SLOW_COUNT_MIN.max(large_requests)
         });
@@ -192,7 +193,12 @@ impl Case<'_> {
 }
 
 fn is_saturated(node: &Figures) -> bool {
-    share_of_period(node, Duration::from_millis(node.saturated_ms)) >= TIME_SHARE_MIN
+    is_sustained(node, Duration::from_millis(node.saturated_ms))
+}
+
+/// Whether a state that has lasted for `time` in total is more than a brief delay.
+fn is_sustained(node: &Figures, time: Duration) -> bool {
+    time >= TIME_MIN && share_of_period(node, time) >= TIME_SHARE_MIN
 }
 
 fn share_of_period(node: &Figures, time: Duration) -> f64 {

@@ -127,6 +127,28 @@ fn saturated_ring_is_told_to_scale_out_unless_that_would_not_help() {
 }
 
 #[test]
+fn brief_delay_on_a_node_that_has_just_started_is_no_finding() {
+    let after_ten_seconds = |delay: &dyn Fn(&mut Figures)| {
+        let mut evidence = slow();
+        evidence.nodes[1].period_ms = 10_000;
+        delay(&mut evidence.nodes[1]);
+        evidence
+    };
+    let queued = |seconds: u64| after_ten_seconds(&|node| node.saturated_ms = seconds * 1000);
+    let throttled = |seconds: u64| after_ten_seconds(&|node| node.throttled_micros = seconds * 1_000_000);
+    let syncing =
+        |seconds: u64| after_ten_seconds(&|node| node.commits = durations(&[(5000, 900), (seconds * 25, 40_000)]));
+
+    assert_findings(&queued(2), &[]);
+    assert_findings(&throttled(2), &[]);
+    assert_findings(&syncing(2), &[]);
+
+    assert_findings(&queued(8), &["The load exceeds the capacity of kv-1."]);
+    assert_findings(&throttled(8), &["does not get enough CPU time on kv-1."]);
+    assert_findings(&syncing(8), &["Syncs to the disk are slow on kv-1."]);
+}
+
+#[test]
 fn marks_name_a_link_or_a_node_but_not_after_their_fault() {
     let mut evidence = healthy();
     evidence.nodes[0].peers[0].marked_ms = 60_000;
