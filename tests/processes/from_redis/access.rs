@@ -2,7 +2,9 @@
 //! process exits with an error that names a remedy.
 
 use super::connect;
-use super::deployments::{Cluster, MANUAL_LOGIN, create_manual_user, execute, info, query, scans};
+use super::deployments::{
+    Cluster, MANUAL_LOGIN, PERMISSIONS_ADDED_AFTER_0_10, create_manual_user, execute, info, query, scans,
+};
 use super::world::{CopyProcess, compare, fill, wait_until};
 use crate::backup::ONE_NODE;
 use annulus_tests::redis_server::RedisServer;
@@ -16,7 +18,7 @@ fn cut_over_without_a_write(error: &str, make_refuse: impl Fn(&RedisServer) -> R
     let source = RedisServer::start(&[])?;
     let ring = Ring::start(&ONE_NODE)?;
     fill(&mut source.connect()?, 100)?;
-    create_manual_user(&source, &["+subscribe", "+asking"])?;
+    create_manual_user(&source, &PERMISSIONS_ADDED_AFTER_0_10)?;
     make_refuse(&source)?;
     let refusal = execute(&source, "SET annulus:switch 1").err();
     ensure!(format!("{refusal:?}").contains(error), "{refusal:?}");

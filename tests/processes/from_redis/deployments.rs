@@ -48,6 +48,20 @@ pub fn create_manual_user(server: &RedisServer, without: &[&str]) -> Result<()> 
 /// The environment with which a copy logs in as the user of [`create_manual_user`].
 pub const MANUAL_LOGIN: [(&str, &str); 2] = [("REDIS_USERNAME", "copy"), ("REDIS_PASSWORD", "swordfish")];
 
+/// The permissions that the manual of version 0.10.0 did not list. A user without them must keep working.
+pub const PERMISSIONS_ADDED_AFTER_0_10: [&str; 3] = ["+subscribe", "+asking", "+pexpiretime"];
+
+/// Makes a server unreachable for the copy, but not for the test or the other servers.
+pub fn lock_out(server: &RedisServer) -> Result<()> {
+    execute(server, "ACL SETUSER copy off")?;
+    execute(server, "CLIENT KILL USER copy")
+}
+
+/// Ends a [`lock_out`].
+pub fn admit(server: &RedisServer) -> Result<()> {
+    execute(server, "ACL SETUSER copy on")
+}
+
 /// Makes a replica stop applying changes for a time. It still answers reads.
 pub fn lag(replica: &RedisServer, duration: Duration) -> Result<()> {
     execute(replica, &format!("CLIENT PAUSE {} WRITE", duration.as_millis()))

@@ -2,8 +2,8 @@
 
 use super::connect;
 use super::deployments::{
-    MANUAL_LOGIN, create_manual_user, execute, lag, query, scans, start_balancer, start_replicated,
-    wait_for_replica,
+    MANUAL_LOGIN, PERMISSIONS_ADDED_AFTER_0_10, admit, create_manual_user, execute, lag, lock_out, query, scans,
+    start_balancer, start_replicated, wait_for_replica,
 };
 use super::world::{CopyProcess, compare, fill};
 use crate::backup::ONE_NODE;
@@ -29,7 +29,7 @@ fn balanced_address_with_a_lagging_replica_loses_no_write() -> Result<()> {
         let ring = Ring::start(&ONE_NODE)?;
         let [primary, replica] = &servers[..] else { unreachable!() };
         fill(&mut primary.connect()?, 100)?;
-        servers.iter().try_for_each(|server| create_manual_user(server, &["+subscribe", "+asking"]))?;
+        servers.iter().try_for_each(|server| create_manual_user(server, &PERMISSIONS_ADDED_AFTER_0_10))?;
         let url = start_balancer([primary.port, replica.port].into_iter().cycle().skip(first))?;
         let mut copy = CopyProcess::start_with_env(&url, &ring, &[], &MANUAL_LOGIN)?;
         copy.wait_for("all keys are equal")?;
@@ -158,10 +158,9 @@ fn stream_is_resumed_after_the_primary_was_unreachable() -> Result<()> {
     let mut copy = CopyProcess::start_with_env(&replica.url(), &ring, &[], &MANUAL_LOGIN)?;
     copy.wait_for("all keys are equal")?;
     let scans_before = scans(&servers)?;
-    execute(primary, "ACL SETUSER copy off")?;
-    execute(primary, "CLIENT KILL USER copy")?;
+    lock_out(primary)?;
     copy.wait_for("its primary cannot be reached")?;
-    execute(primary, "ACL SETUSER copy on")?;
+    admit(primary)?;
     change_three_keys(primary)?;
     execute(primary, "SET annulus:switch 1")?;
     copy.succeed()?;

@@ -2,7 +2,8 @@
 
 use super::connect;
 use super::deployments::{
-    Cluster, MANUAL_LOGIN, Move, Router, command, create_manual_user, execute, scans, wait_for_replica,
+    Cluster, MANUAL_LOGIN, Move, PERMISSIONS_ADDED_AFTER_0_10, Router, admit, command, create_manual_user,
+    execute, lock_out, scans, wait_for_replica,
 };
 use super::world::{CopyProcess, wait_until};
 use crate::backup::ONE_NODE;
@@ -67,21 +68,10 @@ impl Fixture {
     }
 }
 
-/// Makes a server unreachable for the copy, but not for the test or the other servers.
-fn lock_out(server: &RedisServer) -> Result<()> {
-    execute(server, "ACL SETUSER copy off")?;
-    execute(server, "CLIENT KILL USER copy")
-}
-
-/// Ends a [`lock_out`].
-fn admit(server: &RedisServer) -> Result<()> {
-    execute(server, "ACL SETUSER copy on")
-}
-
 #[test]
 #[ignore = "needs redis-server: make unit-system"]
 fn key_in_an_empty_slot_that_has_moved_to_a_new_primary_is_copied() -> Result<()> {
-    let mut fixture = Fixture::start(&["+subscribe", "+asking"])?;
+    let mut fixture = Fixture::start(&PERMISSIONS_ADDED_AFTER_0_10)?;
     let mut copy = fixture.start_copy(&[])?;
     copy.wait_for("all keys are equal")?;
     fixture.cluster.finish_move(fixture.start_move("{empty}", NEW_PRIMARY)?)?;
@@ -133,7 +123,7 @@ fn changes_in_a_half_moved_slot_are_followed_without_a_comparison() -> Result<()
 #[test]
 #[ignore = "needs redis-server: make unit-system"]
 fn user_without_asking_waits_until_the_slot_has_moved() -> Result<()> {
-    let mut fixture = Fixture::start(&["+subscribe", "+asking"])?;
+    let mut fixture = Fixture::start(&PERMISSIONS_ADDED_AFTER_0_10)?;
     let moving = fixture.start_move("{a}", NEW_PRIMARY)?;
     fixture.cluster.move_keys(&moving, 10)?;
     let mut copy = fixture.start_copy(&["--once"])?;
