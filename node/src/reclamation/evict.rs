@@ -120,13 +120,14 @@ impl Evictor {
     async fn watch_disk(&self, store: &dyn KeyValue) {
         let started = Instant::now();
         loop {
-            if policy(store).is_some_and(|policy| policy.order.is_lru()) {
+            let policy = policy(store);
+            if policy.is_some_and(|policy| policy.order.is_lru()) {
                 self.replica.observers.last_reads.advance(started.elapsed());
             }
-            let space = policy(store).and_then(|policy| self.space(policy));
+            let space = policy.and_then(|policy| self.space(policy));
             let is_behind = space.is_some_and(|space| space.is_nearly_full()) && !self.is_exhausted.load(Relaxed);
             self.backpressure.update(is_behind);
-            self.replica.committer().set_cache_mode(space.is_some());
+            self.replica.committer().set_cache_mode(policy.is_some());
             sleep(if space.is_some() { CHECK_INTERVAL } else { IDLE_INTERVAL }).await;
         }
     }

@@ -16,7 +16,7 @@ const LOG_BYTES_MAX: u64 = 8 << 20;
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Folds the summary log into the checkpoint whenever the log is large, or all keys of a `FLUSHDB` have been removed from the
-/// disk. Returns only if the log is disabled. `reserve_bytes` is the free disk space below which the node rejects writes.
+/// disk. Returns only if the log is disabled. `reserve_bytes` is the size of the disk's reserve.
 pub async fn run_checkpointer(replica: Arc<Replica>, reserve_bytes: u64) {
     let log = replica.committer().summary_log();
     let header = replica.reader().run(Work::Scan, |engine| Header::load(engine).ok().flatten()).await;
