@@ -7,7 +7,6 @@ use super::deployments::{
 };
 use super::world::{CopyProcess, wait_until};
 use crate::backup::ONE_NODE;
-use annulus_tests::redis_server::RedisServer;
 use annulus_tests::ring::Ring;
 use anyhow::{Context, Result, ensure};
 use redis::Value;
