@@ -227,7 +227,7 @@ pub struct LiveDataReport<'a> {
     pub data: &'a dyn Fn(RangeInclusive<u64>) -> LiveData,
     /// The live data of [`Keyspace::Hints`].
     pub hints: LiveData,
-    /// The node refuses writes when [`Engine::disk`] reports fewer free bytes than this.
+    /// How many of the free bytes that [`Engine::disk`] reports the node keeps in reserve. Only a cache stores new data in part of them.
     pub reserve_bytes: u64,
     /// Whether the engine may split the data into shards. Versions before 0.6.0 cannot open sharded data.
     pub may_split: bool,
