@@ -119,6 +119,11 @@ pub fn wall_ms() -> u64 {
     u64::try_from(SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis()).unwrap()
 }
 
+/// Returns the value of the series `name` in a response of `/metrics`.
+pub fn metric_value(metrics: &str, name: &str) -> Option<f64> {
+    metrics.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok())
+}
+
 /// Returns a node's incarnation: the UUID that identifies its data directory.
 pub fn incarnation(node: usize) -> Uuid {
     // As in a real UUID, the low half must start with the bits 10. Version vectors use those bits to tell plain writes from
@@ -270,7 +275,7 @@ impl Cluster {
         let mut response = String::new();
         stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").await.ok()?;
         stream.read_to_string(&mut response).await.ok()?;
-        response.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok())
+        metric_value(&response, name)
     }
 
     /// Connects to a node's control API, as the operator does.

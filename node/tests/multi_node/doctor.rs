@@ -1,5 +1,6 @@
 //! `LATENCY DOCTOR` answers for the whole ring, and tells a user nothing about the keys and clients of others.
 
+use super::cluster::metric_value;
 use super::virtual_time::{VirtualRing, command, query, random_text};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use dynamo::ring::{MemberState, RingView};
@@ -66,32 +67,31 @@ async fn short_periodic_pauses_are_no_saturation_but_long_ones_are() {
             let () = query(&mut client, "SET key value").await;
         }
     });
-    let saturated_seconds = async || -> f64 {
+    let saturated_seconds = async || {
         let metrics = ring.http_get(0, "/metrics", "").await;
-        let value = metrics.lines().find_map(|line| line.strip_prefix("annulus_saturated_seconds_total "));
-        value.unwrap().parse().unwrap()
+        metric_value(&metrics, "annulus_saturated_seconds_total").unwrap()
     };
 
-    // Pause for 8 ms of every 100, and shift the pauses every three seconds, until they have met every phase of the samples.
-    let mut next_pause = Instant::now();
-    for _ in 0..25 {
-        for _ in 0..30 {
-            next_pause += Duration::from_millis(100);
-            sleep_until(next_pause).await;
-            advance(Duration::from_millis(8)).await;
+    // Pauses for `pause_ms` of every 100 ms, and returns how long the node was saturated meanwhile. The pauses shift by 2 ms every
+    // three seconds, until they have met every phase of the samples.
+    let pause_for_75_seconds = async |pause_ms| {
+        let before = saturated_seconds().await;
+        let mut next_pause = Instant::now();
+        for _ in 0..25 {
+            for _ in 0..30 {
+                next_pause += Duration::from_millis(100);
+                sleep_until(next_pause).await;
+                advance(Duration::from_millis(pause_ms)).await;
+            }
+            next_pause += Duration::from_millis(2);
         }
-        next_pause += Duration::from_millis(2);
-    }
-    let seconds = saturated_seconds().await;
-    assert!(seconds <= 0.0, "{seconds}");
+        saturated_seconds().await - before
+    };
 
-    // Pause for half of the time, during ten seconds.
-    for _ in 0..100 {
-        sleep(Duration::from_millis(50)).await;
-        advance(Duration::from_millis(50)).await;
-    }
-    let seconds = saturated_seconds().await;
-    assert!(seconds >= 5.0, "{seconds}");
+    let seconds = pause_for_75_seconds(15).await;
+    assert!(seconds <= 0.0, "{seconds}");
+    let seconds = pause_for_75_seconds(50).await;
+    assert!(seconds >= 72.0, "{seconds}");
     writer.abort();
 }
 

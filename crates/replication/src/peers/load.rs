@@ -12,8 +12,11 @@ use tokio::time::Instant;
 
 /// A timer that fires later than this has waited for the CPU. Rounding alone delays it by up to 2 ms.
 const LATENESS_TOLERATED: Duration = Duration::from_millis(4);
-/// The [probe](Load::next_probe) moves by this much from one interval to the next. With a prime number, it falls into no short cycle.
-const PROBE_STEP: Duration = Duration::from_millis(37);
+/// A CPU limit or a hypervisor may pause the process once in this period.
+const THROTTLING_PERIOD: Duration = Duration::from_millis(100);
+/// The [probe](Load::next_probe) moves by this much from one interval to the next. Any eight consecutive probes are then spread
+/// evenly over the throttling period.
+const PROBE_STEP: Duration = Duration::from_micros(12_500);
 /// Number of saturated peers that put this node under pressure. If one were enough, a single hot key would slow
 /// down the clients of all nodes.
 const SATURATED_PEERS_MIN: usize = 2;
@@ -49,23 +52,23 @@ pub trait Clients: Send {
 pub(super) struct Load {
     busy: Samples,
     saturated: Samples,
-    /// The time from the start of the current interval to its [probe](Self::next_probe).
+    /// The time from the [probe](Self::next_probe) of the current interval to its end.
     probe_offset: Duration,
     /// How long the last commit took.
     pub(super) commit_time: Duration,
 }
 
 impl Load {
-    /// Returns the *probe* of the interval that starts now: the instant at which to measure how late a timer is.
+    /// Returns the *probe* of the interval that lasts until `end`: the instant at which to measure how late a timer is.
     ///
-    /// Its offset varies, because a CPU limit or a hypervisor may pause the process briefly every 100 ms. A fixed offset could meet
-    /// such a pause in every second sample, and a node with little load would count as saturated.
-    pub(super) fn next_probe(&mut self) -> Instant {
+    /// Its offset varies, because a fixed offset could meet a short periodic pause in every second sample. A node with little load
+    /// would then count as saturated.
+    pub(super) fn next_probe(&mut self, end: Instant) -> Instant {
         self.probe_offset += PROBE_STEP;
-        if self.probe_offset >= SAMPLE_INTERVAL {
-            self.probe_offset -= SAMPLE_INTERVAL;
+        if self.probe_offset >= THROTTLING_PERIOD {
+            self.probe_offset = Duration::ZERO;
         }
-        Instant::now() + self.probe_offset
+        end - self.probe_offset
     }
 
     /// Takes a sample. The timer at its probe was late by `lateness`.

@@ -49,10 +49,10 @@ impl Marker {
             let now = Instant::now();
             self.lateness = self.lateness.max((now - due).saturating_sub(TIMER_RESOLUTION));
             if now >= probe {
-                probed_lateness.get_or_insert(now - due.max(probe));
-            }
-            if now >= end {
-                return probed_lateness.unwrap_or_default();
+                let lateness = *probed_lateness.get_or_insert(now - due.max(probe));
+                if now >= end {
+                    return lateness;
+                }
             }
             if now >= next_ping {
                 checked.iter().for_each(|peer| peer.ping_if_silent_for(PING_INTERVAL / 2));

@@ -94,7 +94,7 @@ impl Peers {
             let started = Instant::now();
             loop {
                 let due = self.ticker.next_tick(SAMPLE_INTERVAL, Instant::now());
-                let probe = monitor.load.next_probe();
+                let probe = monitor.load.next_probe(due);
                 let probed_lateness = monitor.marker.watch_until(&self, probe, due).await;
                 let lateness = due.elapsed();
                 let commit = monitor.sample(&self, lateness).await;
