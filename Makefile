@@ -428,7 +428,7 @@ dockerfile-check: ## Build the Dockerfile, run a ring in a container, and run th
 ##@ Releases and platforms
 
 # The version to upgrade from: the previous release, or another one from docs/upgrade.md.
-FROM ?= 0.10.0
+FROM ?= 0.11.0
 # The commit to record as a release, or to upgrade from instead.
 COMMIT ?=
 

@@ -5,13 +5,13 @@ registry: ""
 # The operator's image.
 image:
   repository: ghcr.io/annulus-dev/annulus-operator
-  tag: "0.11.0"
+  tag: "0.12.0"
   pullPolicy: IfNotPresent
 
 # The default node image, for KeyValueClusters that do not set spec.image.
 nodeImage:
   repository: ghcr.io/annulus-dev/annulus-node
-  tag: "0.11.0"
+  tag: "0.12.0"
 
 imagePullSecrets: []
 

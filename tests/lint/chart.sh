@@ -39,8 +39,8 @@ helm template annulus charts/annulus --set 'freeCheckVolumesIn={a,b}' >"$work/fr
 [[ $(grep -A1 -F '[persistentvolumes]' "$work/free.yaml") == *patch* && $(<"$work/free.yaml") == *'value: "a,b"'* ]]
 # Flux appends `+DIGEST` to the version of a chart from an OCI repository. Labels must stay valid with any version. The second is
 # truncated just after a dot.
-long=0.11.0-$(printf 'a%.0s' {1..47}).bbbbbbb.c
-for version in 0.11.0+0123456789ab "$long"; do
+long=0.12.0-$(printf 'a%.0s' {1..47}).bbbbbbb.c
+for version in 0.12.0+0123456789ab "$long"; do
   command helm package charts/annulus --version "$version" --app-version "$version" --destination "$work" >/dev/null
   helm template annulus "$work/annulus-$version.tgz" | grep -E '^ *(helm.sh/chart|app.kubernetes.io/version):' >"$work/labels"
   if grep -vE ': "?[[:alnum:]]([[:alnum:]_.-]{0,61}[[:alnum:]])?"?$' "$work/labels"; then exit 1; fi

@@ -2,7 +2,7 @@
 //! contents were recorded.
 
 use super::contents::{self, Phase};
-use super::data::{USERS_TEXT, V0_7_0, V0_8_0, V0_9_0, V0_10_0, release_directory, unpack};
+use super::data::{USERS_TEXT, V0_7_0, V0_8_0, V0_9_0, V0_10_0, V0_11_0, release_directory, unpack};
 use super::ring::{Ring, USERS, WAIT_TIMEOUT};
 use annulus_tests::capacity::eventually;
 use annulus_tests::ring::node_binary;
@@ -125,4 +125,10 @@ fn archive_of_version_0_9_0_is_restored() -> Result<()> {
 #[ignore = "slow: make unit-system"]
 fn archive_of_version_0_10_0_is_restored() -> Result<()> {
     check_bucket(V0_10_0)
+}
+
+#[test]
+#[ignore = "slow: make unit-system"]
+fn archive_of_version_0_11_0_is_restored() -> Result<()> {
+    check_bucket(V0_11_0)
 }

@@ -39,6 +39,7 @@ pub(super) const V0_7_0: &str = "0ce90443";
 pub(super) const V0_8_0: &str = "502d35e4";
 pub(super) const V0_9_0: &str = "58c15f53";
 pub(super) const V0_10_0: &str = "83d2c74e";
+pub(super) const V0_11_0: &str = "a27b1561";
 
 /// Returns the directory of a release.
 pub(super) fn release_directory(release: &str) -> PathBuf {
@@ -313,6 +314,12 @@ fn data_of_version_0_9_0_is_intact() -> anyhow::Result<()> {
 #[ignore = "slow: make unit-system"]
 fn data_of_version_0_10_0_is_intact() -> anyhow::Result<()> {
     check_archive(V0_10_0)
+}
+
+#[test]
+#[ignore = "slow: make unit-system"]
+fn data_of_version_0_11_0_is_intact() -> anyhow::Result<()> {
+    check_archive(V0_11_0)
 }
 
 #[test]
