@@ -22,6 +22,8 @@ const CONNECTION_BYTES: u64 = 16 << 10;
 const MACHINE_MEMORY_DIVISOR: u64 = 4;
 /// Assumed memory of the machine if it cannot be determined, in bytes.
 const MACHINE_BYTES_DEFAULT: u64 = 4096 * MEBIBYTE;
+/// For an unlimited group, cgroup v1 reports a limit of nearly 2^63 bytes.
+const UNLIMITED_BYTES_MIN: u64 = 1 << 62;
 /// A node with less memory than this, in bytes, disables transparent huge pages.
 const HUGE_PAGES_MEMORY_BYTES_MIN: u64 = 2048 * MEBIBYTE;
 
@@ -73,8 +75,8 @@ impl MemoryBudgets {
     }
 }
 
-/// Returns the memory that this process may use, in bytes: the lowest limit of its cgroups. If they have no limit, returns a
-/// quarter of the machine's memory.
+/// Returns the memory that this process may use, in bytes: the lowest limit of its cgroups, up to the machine's memory. If they
+/// have no limit, returns a quarter of the machine's memory.
 #[must_use]
 pub fn available_bytes() -> u64 {
     available_bytes_in(Path::new("/"))
@@ -98,9 +100,8 @@ pub fn limit_huge_pages(memory_bytes: u64) {
 
 fn available_bytes_in(root: &Path) -> u64 {
     let machine = machine_bytes(root).unwrap_or(MACHINE_BYTES_DEFAULT);
-    // For an unlimited group, cgroup v1 reports a number larger than the machine's memory.
-    let limit = cgroup_limits(root).into_iter().filter(|limit| *limit < machine).min();
-    limit.unwrap_or(machine / MACHINE_MEMORY_DIVISOR)
+    let limit = cgroup_limits(root).into_iter().filter(|limit| *limit < UNLIMITED_BYTES_MIN).min();
+    limit.map_or(machine / MACHINE_MEMORY_DIVISOR, |limit| limit.min(machine))
 }
 
 fn machine_bytes(root: &Path) -> Option<u64> {
@@ -190,6 +191,19 @@ mod tests {
             available_mib(&[("proc/self/cgroup", "0::/../x\n"), ("sys/fs/cgroup/x/memory.max", "1048576")]),
             1
         );
+    }
+
+    /// gVisor and LXCFS report the container's limit as the machine's memory, rounded down.
+    #[test]
+    fn limit_applies_up_to_the_memory_of_the_machine() {
+        for limit in [16 << 30, (16 << 30) + 1000, 64_u64 << 30].map(|bytes| bytes.to_string()) {
+            for (groups, file) in [
+                ("0::/\n", "sys/fs/cgroup/memory.max"),
+                ("4:memory:/\n", "sys/fs/cgroup/memory/memory.limit_in_bytes"),
+            ] {
+                assert_eq!(available_mib(&[("proc/self/cgroup", groups), (file, &limit)]), 16_384, "{limit}");
+            }
+        }
     }
 
     #[test]
