@@ -275,7 +275,7 @@ unit-long: ## The slowest tests of backups, standbys, migrations, caches and ful
 unit-system unit-long:
 	tests/setup/packages.sh redis-server=redis-server age=age strace=strace script=bsdutils openssl=openssl
 	$(BUILD) -q $(PROGRAMS)
-	ulimit -Sn hard; names=$$(tests/runner/ignored.sh $@ | paste -sd '|'); \
+	names=$$(tests/runner/ignored.sh $@ | paste -sd '|'); \
 		tests/runner/nextest.sh --workspace --run-ignored only --filterset "test(/(^|::)($$names)$$/)" $(ONLY)
 
 .PHONY: faults
@@ -491,7 +491,7 @@ bench-short: ## Smoke-test the benchmarks with the debug binaries; does not meas
 	'$(CARGO_TARGET_DIR)/debug/annulus-bench' pipelines --clients 8 --keys 2000 --seconds 0.2 --rounds 1
 	'$(CARGO_TARGET_DIR)/debug/annulus-bench' isolation --seconds 1 --rounds 1 --timeouts 2000 --strict
 	'$(CARGO_TARGET_DIR)/debug/annulus-bench' moves --keys 2000 --seconds 1
-	ulimit -Sn hard; for scenario in saturated spreading overload cost; do \
+	for scenario in saturated spreading overload cost; do \
 		'$(CARGO_TARGET_DIR)/debug/annulus-bench' demand $$scenario --nodes 4 --keys 2000 --seconds 1 --rounds 1; \
 	done
 	'$(CARGO_TARGET_DIR)/debug/annulus-bench' sessions --seconds 6 --expiry-seconds 2

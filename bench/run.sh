@@ -44,7 +44,5 @@ program=$binaries/annulus-bench failed=()
 compile_with_pgo fast annulus-node
 export ANNULUS_NODE=$binaries/annulus-node
 PATH=$(tests/setup/conda.sh kvrocks 2.14.0):$(tests/setup/conda.sh redis-server 8.8.0):$PATH
-# `growth` and `demand overload` open thousands of connections.
-ulimit -Sn hard
 for section; do "section_$section"; done
 ((${#failed[@]} == 0)) || die "failed: ${failed[*]}"

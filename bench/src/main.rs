@@ -90,6 +90,8 @@ enum Benchmark {
 }
 
 fn main() -> ExitCode {
+    // Some benchmarks open thousands of connections. They report an error if the limit is too low for that.
+    let _ = rlimit::increase_nofile_limit(u64::MAX);
     match run(Arguments::parse().benchmark) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {

@@ -2,7 +2,7 @@
 
 use crate::keys::KeySpace;
 use crate::process::wait_until_idle;
-use crate::systems::{Process, System, node_binary};
+use crate::systems::{Process, System, WITH_USUAL_OPEN_FILES, node_binary};
 use anyhow::{Context, bail, ensure};
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
@@ -124,7 +124,8 @@ impl Launcher {
     /// Returns the command that runs the supervisor.
     pub fn command(self) -> anyhow::Result<Command> {
         let Self { mut wrapper, program, directory, flags } = self;
-        wrapper.arg(program.map_or_else(node_binary, Ok)?).args(["dev", "--dir"]).arg(directory).args(flags);
+        wrapper.args(WITH_USUAL_OPEN_FILES).arg(program.map_or_else(node_binary, Ok)?);
+        wrapper.args(["dev", "--dir"]).arg(directory).args(flags);
         Ok(wrapper)
     }
 

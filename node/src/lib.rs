@@ -15,6 +15,7 @@ pub mod guest;
 pub mod log_filter;
 pub mod memory;
 pub mod node;
+pub mod open_files;
 mod parts;
 pub mod quarantine;
 pub mod reclamation;

@@ -1,7 +1,7 @@
 //! `annulus-node`: `serve` runs one node of a ring, `dev` a whole ring on this machine, and `sidecar` a proxy on localhost.
 
-use annulus_node::log_filter;
 use annulus_node::memory::available_bytes;
+use annulus_node::{log_filter, open_files};
 use anyhow::Context;
 use clap::{Parser, Subcommand};
 use std::fs::File;
@@ -68,13 +68,14 @@ fn main() -> anyhow::Result<()> {
     // Only the filter may set a maximum level. With a higher one, each disabled message of a library would be matched against the filter.
     tracing_subscriber::registry().with(output).with(filter.unwrap_or_else(default_log_filter)).init();
     annulus_replication::invariant::count_panics();
+    let files_max = open_files::raise_limit();
     // A sidecar does little work, and uses less memory with a single thread.
     let threads = matches!(arguments.command, Command::Sidecar(_)).then_some(1);
     let runtime = build_runtime(threads).context("starting the runtime")?;
     match arguments.command {
-        Command::Serve(arguments) => runtime.block_on(serve::run(*arguments)),
+        Command::Serve(arguments) => runtime.block_on(serve::run(*arguments, files_max)),
         Command::Dev(arguments) => runtime.block_on(dev::run(arguments)),
-        Command::Sidecar(arguments) => runtime.block_on(sidecar::run(*arguments)),
+        Command::Sidecar(arguments) => runtime.block_on(sidecar::run(*arguments, files_max)),
         Command::ConvertRdb(arguments) => convert_rdb::run(&arguments),
         Command::Backup(arguments) => backup::exit(runtime.block_on(arguments.run())),
         Command::Archive(arguments) => backup::exit(runtime.block_on(arguments.run())),

@@ -2,7 +2,7 @@
 //!
 //! `NodeParts` holds the components. The `Dispatcher` passes the requests of clients and peers to them.
 
-use crate::config::{ClientTls, Limits};
+use crate::config::Limits;
 use crate::control::{ControlService, RING_BYTES_MAX, check_role};
 use crate::dispatcher::Dispatcher;
 use crate::parts::NodeParts;
@@ -343,12 +343,13 @@ fn require_node_role(request: Request<()>) -> Result<Request<()>, Status> {
 }
 
 /// Adds TLS to the peer and client ports. The HTTP port stays unencrypted, because it exposes no secrets.
-fn add_tls(listeners: Listeners, tls: &Arc<Tls>, mode: ClientTls) -> Listeners {
+fn add_tls(listeners: Listeners, tls: &Arc<Tls>, limits: &Limits) -> Listeners {
+    let mode = limits.redis.tls;
     // If `mode` requires TLS, `accept_clients` sends its last argument to plaintext clients, and disconnects them.
     Listeners {
         resp: tls.accept_clients(listeners.resp, mode, b"-ERR this server speaks TLS only\r\n"),
         grpc: tls.accept_clients(listeners.grpc, mode, b""),
-        peer: tls.accept_members(listeners.peer),
+        peer: tls.accept_members(listeners.peer, limits.peer_handshakes_max),
         http: listeners.http,
     }
 }
@@ -374,7 +375,7 @@ async fn serve(
 ) -> Result<(), NodeError> {
     let parts = &dispatcher.parts;
     let Listeners { resp, grpc, peer, http } = match &parts.tls {
-        Some(tls) => add_tls(listeners, tls, parts.limits.redis.tls),
+        Some(tls) => add_tls(listeners, tls, &parts.limits),
         None => listeners,
     };
     let mut registry = registry_with_build_info();

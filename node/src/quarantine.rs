@@ -5,6 +5,7 @@
 //! The node can *adopt* data of another cluster: it assigns the data to its own cluster, and leaves quarantine mode. For this, the
 //! operator must send a ring (the document that lists the members) that descends from the ring stored with the data.
 
+use crate::config::Limits;
 use crate::control::{RING_BYTES_MAX, check_role};
 use crate::server::http::serve_routes;
 use crate::volume::Report;
@@ -65,7 +66,7 @@ pub fn run<'a>(
         let peer_listener = match &tls {
             Some(tls) => {
                 tasks.spawn(stop.clone().run_until_cancelled_owned(tls.clone().reload_periodically()).map(drop));
-                tls.accept_members(peer_listener)
+                tls.accept_members(peer_listener, Limits::default().peer_handshakes_max)
             }
             None => peer_listener,
         };

@@ -106,6 +106,8 @@ enum LogFormat {
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
     annulus_version::init(annulus_version::source_commit!());
+    // If a sandbox forbids this, the current limit is enough for all but the largest clusters.
+    let _ = rlimit::increase_nofile_limit(u64::MAX);
     match Cli::parse().command {
         Command::Crd => {
             anstream::print!("{}", crd::yaml()?.join("---\n"));

@@ -7,8 +7,6 @@ cd "${BASH_SOURCE[0]%/*}/../.."
 cache=${XDG_CACHE_HOME:-$HOME/.cache}/annulus
 export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-$cache/target}
 
-# A node may keep 900 files open, and macOS allows 256 by default.
-[[ $(ulimit -Sn) == unlimited ]] || (($(ulimit -Sn) >= 1024)) || ulimit -Sn 1024
 # Each argument is COMMAND=PACKAGE: the Debian package is installed if the command is missing.
 tests/setup/packages.sh cc=build-essential redis-cli=redis-tools ||
   echo "continuing anyway: only the C compiler is required, and any Redis client can replace redis-cli" >&2

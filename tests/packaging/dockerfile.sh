@@ -44,7 +44,7 @@ docker() {
       --volume "$target:/src/target" "${@:2}"
   else
     # Podman's defaults may exceed this shell's hard limits.
-    [[ $1 != run ]] || set -- run --ulimit "nofile=$(ulimit -Hn)" --ulimit nproc=4096 "${@:2}"
+    [[ $1 != run ]] || set -- run --ulimit "nofile=1024:$(ulimit -Hn)" --ulimit nproc=4096 "${@:2}"
     podman --root "$work/store" --runroot "$work/run" --tmpdir "$work/podman" --storage-driver vfs --runtime runc \
       --cgroup-manager cgroupfs --events-backend none --network-config-dir "$work/networks" "$@"
   fi

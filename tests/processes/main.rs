@@ -21,6 +21,7 @@ mod late; // Requests that a node receives while paused, and executes when it re
 mod long_transactions;
 mod memory;
 mod messages; // Pub/sub and cache invalidation messages.
+mod open_files;
 mod pipelines;
 mod point_in_time; // The continuous archive.
 mod rdb_files; // Imports of the files that Redis writes.

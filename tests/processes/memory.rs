@@ -1,6 +1,6 @@
 //! Tests that the memory of real node processes stays bounded under load.
 
-use annulus_tests::ring::{Ring, signal};
+use annulus_tests::ring::{Ring, raise_own_open_files, signal};
 use anyhow::{Context, ensure};
 use nix::sys::signal::Signal;
 use std::collections::HashMap;
@@ -185,6 +185,7 @@ async fn peak_resident(nodes: &Nodes, duration: Duration) -> anyhow::Result<u64>
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs 20,000 open files: make unit-system"]
 async fn memory_is_bounded_with_many_connections_and_clients_that_never_read() -> anyhow::Result<()> {
+    raise_own_open_files()?;
     let nodes = Nodes::start(4096 * MEBIBYTE)?;
     let address = nodes.ring.address(0);
     let before = nodes.resident()?;

@@ -8,9 +8,10 @@ mod outages;
 mod routing;
 mod sick;
 
+use crate::open_files::{CONNECTIONS, LOW_HARD_LIMIT, ping};
 use annulus_pki::{Authority, Role, Subject, UnixTime};
 use annulus_tests::kvc::sibling_binary;
-use annulus_tests::ring::{Ring, signal, supervise};
+use annulus_tests::ring::{Ring, USUAL_OPEN_FILES, raise_own_open_files, signal, supervise, with_open_files};
 use anyhow::{Context, ensure};
 use nix::sys::signal::Signal;
 use std::collections::{BTreeMap, BTreeSet};
@@ -44,13 +45,22 @@ impl Sidecar {
     }
 
     fn start_for_nodes(ring: &Ring, nodes: std::ops::Range<u16>, flags: &[&str]) -> anyhow::Result<Self> {
+        Self::start_with_open_files(ring, nodes, flags, USUAL_OPEN_FILES)
+    }
+
+    fn start_with_open_files(
+        ring: &Ring,
+        nodes: std::ops::Range<u16>,
+        flags: &[&str],
+        limit: &str,
+    ) -> anyhow::Result<Self> {
         let directory = tempfile::tempdir()?;
         symlink(ring.dir.path().join("tls/ca.crt"), directory.path().join("ca.crt"))?;
         std::fs::write(directory.path().join("user"), "app")?;
         std::fs::write(directory.path().join("password"), FIRST_PASSWORD)?;
         let (port, http_port) = (free_port()?, free_port()?);
         let nodes: Vec<String> = nodes.map(|node| ring.address(node)).collect();
-        let process = Command::new(sibling_binary("annulus-node")?)
+        let process = with_open_files(&sibling_binary("annulus-node")?, limit)
             .args(["sidecar", "--port", &port.to_string(), "--http", &format!("127.0.0.1:{http_port}")])
             .args(["--store", &nodes.join(",")])
             .args(flags)
@@ -429,6 +439,30 @@ fn pipeline_is_executed_although_the_application_has_disconnected() -> anyhow::R
     while redis::cmd("GET").arg("n").query::<Option<usize>>(&mut reader)? != Some(WRITES) {
         ensure!(started.elapsed() < WAIT_TIMEOUT, "some writes were not executed");
         std::thread::sleep(Duration::from_millis(20));
+    }
+    Ok(())
+}
+
+/// Each connection of an application needs a second file, for its connection to a node.
+#[test]
+#[ignore = "slow: make unit-system"]
+fn sidecar_admits_only_the_connections_that_it_has_files_for() -> anyhow::Result<()> {
+    raise_own_open_files()?;
+    let (_users, ring, _) = ring_and_sidecar()?;
+    for (limit, expected) in [(USUAL_OPEN_FILES, 1000), (LOW_HARD_LIMIT, 256)] {
+        let sidecar = Sidecar::start_with_open_files(&ring, 0..3, &[], limit)?;
+        let mut served = Vec::new();
+        for number in 0..CONNECTIONS {
+            let connection = sidecar.connect_raw()?;
+            if number < expected {
+                assert_eq!(ping(&connection)?, "+PONG\r\n", "connection {number} with the limit {limit}");
+                served.push(connection);
+            } else {
+                let refusal = BufReader::new(connection).lines().next().transpose()?;
+                assert_eq!(refusal.as_deref(), Some("-ERR max number of clients reached"));
+            }
+        }
+        sidecar.wait_for_metric(&format!("annulus_sidecar_connections {expected}"))?;
     }
     Ok(())
 }

@@ -3,6 +3,7 @@
 
 use crate::kvc::sibling_binary;
 use anyhow::{Context, bail, ensure};
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::sys::signal::Signal;
 use std::cell::RefCell;
 use std::io::{BufRead, BufReader};
@@ -14,6 +15,8 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 const START_TIMEOUT: Duration = Duration::from_secs(60);
+/// The limit of open files that systemd gives a service: a low soft limit, and the hard limit unchanged.
+pub const USUAL_OPEN_FILES: &str = "1024:";
 
 /// A running ring. When it is dropped, its supervisor is stopped with SIGTERM, and the test fails if a node has logged a panic.
 pub struct Ring {
@@ -204,7 +207,39 @@ pub fn supervise_with(
     environment: &[(&str, &str)],
     flags: &[&str],
 ) -> anyhow::Result<Child> {
-    let mut supervisor = Command::new(program)
+    supervise_through(with_open_files(program, USUAL_OPEN_FILES), dir, resp_port, environment, flags)
+}
+
+/// Returns a command that runs a program with this limit of open files, given as `SOFT:HARD`. The program then does not inherit
+/// the higher limit of the test or its shell.
+#[must_use]
+pub fn with_open_files(program: &Path, limit: &str) -> Command {
+    let mut command = Command::new("prlimit");
+    command.arg(format!("--nofile={limit}")).arg(program);
+    command
+}
+
+/// Lets this process open as many files as it may, for a test with thousands of connections.
+///
+/// # Errors
+/// Fails if the limit cannot be changed.
+pub fn raise_own_open_files() -> anyhow::Result<()> {
+    let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE)?;
+    Ok(setrlimit(Resource::RLIMIT_NOFILE, hard, hard)?)
+}
+
+/// Like [`supervise`], with a command that runs the executable.
+///
+/// # Errors
+/// Fails if the ring cannot be started.
+pub fn supervise_through(
+    mut program: Command,
+    dir: &Path,
+    resp_port: u16,
+    environment: &[(&str, &str)],
+    flags: &[&str],
+) -> anyhow::Result<Child> {
+    let mut supervisor = program
         .args(["dev", "--resp-port", &resp_port.to_string(), "--dir", &dir.display().to_string()])
         .args(flags)
         .env("RUST_LOG", "info,annulus_node::ring_state=debug")

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use self::redis::FsyncPolicy;
-pub use annulus::{node_binary, start_sidecar};
+pub use annulus::{WITH_USUAL_OPEN_FILES, node_binary, start_sidecar};
 pub use cassandra::{Cassandra, CommitLogSync};
 pub use child::{Process, is_installed, wait_until_ready};
 

@@ -99,6 +99,8 @@ enum Command {
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
     annulus_version::init(annulus_version::source_commit!());
+    // If a sandbox forbids this, the current limit is enough for all but the largest clusters.
+    let _ = rlimit::increase_nofile_limit(u64::MAX);
     let arguments = Arguments::parse();
     let kubernetes = Kubernetes::connect(arguments.namespace, arguments.context).await?;
     let mut last_output = String::new();

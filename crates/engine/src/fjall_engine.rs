@@ -39,7 +39,7 @@ const WRITE_BUFFER_BYTES_MIN: u64 = 1 << 20;
 /// keeps their data block in memory.
 const COPY_BYTES_MAX: usize = 4096;
 
-/// Limits on the engine's memory and disk usage.
+/// Limits on the engine's memory, disk usage and open files.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FjallOptions {
     /// Size of the block cache, in bytes.
@@ -50,11 +50,18 @@ pub struct FjallOptions {
     /// Maximum total size of sealed journals (write-ahead log files that are no longer appended to), in bytes. Above it, all memtables
     /// are flushed so that the journals can be deleted. Small stores use a lower limit.
     pub journal_bytes_max: u64,
+    /// Maximum number of tables whose files stay open between reads. It must be at least 10.
+    pub open_tables_max: usize,
 }
 
 impl Default for FjallOptions {
     fn default() -> Self {
-        Self { cache_bytes: 64 << 20, write_buffer_bytes: 64 << 20, journal_bytes_max: 512 << 20 }
+        Self {
+            cache_bytes: 64 << 20,
+            write_buffer_bytes: 64 << 20,
+            journal_bytes_max: 512 << 20,
+            open_tables_max: 900,
+        }
     }
 }
 
@@ -127,7 +134,8 @@ impl FjallEngine {
             None => options.write_buffer_bytes.max(WRITE_BUFFER_BYTES_MIN),
         };
         let lifecycle = Lifecycle::new(directory);
-        let opened = open::open(directory, options.cache_bytes, &lifecycle, is_read_only)?;
+        let opened =
+            open::open(directory, options.cache_bytes, options.open_tables_max, &lifecycle, is_read_only)?;
         let newest_journal = inspection::list_journals(directory)?.last().copied().unwrap_or_default();
         corruption::remove_marker(directory).map_err(io_error)?;
         // Records the last synced commit, so that the next start can detect a truncated or missing journal.

@@ -23,8 +23,6 @@ use std::sync::{Arc, OnceLock};
 /// when that channel is full. The first thread never compacts: it requeues such requests in a busy loop until another thread takes
 /// them. With only two threads, it would occupy a CPU for the duration of every compaction.
 const WORKER_THREADS: usize = 3;
-/// Maximum number of cached file descriptors.
-const FILES_MAX: usize = 900;
 
 /// Creates an empty store atomically. fjall can neither open nor recreate a store whose creation was interrupted.
 pub(super) fn create(directory: &Path) -> Result<(), fjall::Error> {
@@ -47,6 +45,7 @@ pub(super) fn create(directory: &Path) -> Result<(), fjall::Error> {
 pub(super) fn open(
     directory: &Path,
     cache_bytes: u64,
+    open_tables_max: usize,
     lifecycle: &Arc<Lifecycle>,
     is_read_only: bool,
 ) -> Result<OpenedTrees, OpenError> {
@@ -55,6 +54,7 @@ pub(super) fn open(
         let guard: Arc<dyn Factory> = Arc::new(CompactionGuard::new(directory, lifecycle.clone()));
         let builder = builder(directory)
             .cache_size(cache_bytes)
+            .max_cached_files(Some(open_tables_max))
             .with_compaction_filter_factories(Arc::new(move |_: &str| Some(guard.clone())));
         let database = if is_read_only { builder.worker_threads_unchecked(0) } else { builder }.open()?;
         let opened = open_trees(database)?;
@@ -77,7 +77,6 @@ fn builder(directory: &Path) -> DatabaseBuilder<Database> {
         // Disable fjall's limit, because this crate's maintenance thread limits the size of the journals.
         .max_journaling_size(u64::MAX)
         .worker_threads(WORKER_THREADS)
-        .max_cached_files(Some(FILES_MAX))
         // Tables are compressed. Compressing the journal would only delay commits.
         .journal_compression(CompressionType::None)
 }

@@ -3,8 +3,8 @@
 use annulus_pki::{Role, SIDECAR_PROTOCOL, SIDECAR_PROTOCOL_2, SIDECAR_PROTOCOL_3};
 use annulus_store::Endpoints;
 use bytes::Bytes;
-use futures::FutureExt;
 use futures::future::BoxFuture;
+use futures::{FutureExt, StreamExt};
 use hyper_util::rt::TokioIo;
 use socket2::{SockRef, TcpKeepalive};
 use std::io;
@@ -15,6 +15,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf, Ready};
 use tokio::net::TcpStream;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::transport::server::Connected;
 use tonic::transport::{Channel, Endpoint, Uri};
 use tower::{Service, service_fn};
@@ -75,6 +76,8 @@ pub struct BoxedIo {
     caller: Caller,
     /// Bytes that were read and then pushed back.
     pushed_back: Bytes,
+    /// See [`limit_sockets`].
+    _socket_permit: Option<OwnedSemaphorePermit>,
 }
 
 /// Identity of the peer that opened a connection, as far as the connection proves it.
@@ -106,7 +109,13 @@ impl BoxedIo {
 
     /// Erases the type of a stream whose addresses are known.
     pub(crate) fn with_addresses(io: impl Io, addresses: Endpoints) -> Self {
-        Self { io: Box::new(io), addresses, caller: Caller::Unknown, pushed_back: Bytes::new() }
+        Self {
+            io: Box::new(io),
+            addresses,
+            caller: Caller::Unknown,
+            pushed_back: Bytes::new(),
+            _socket_permit: None,
+        }
     }
 
     /// Erases the type of a stream whose caller has presented a certificate for `role`.
@@ -260,6 +269,19 @@ pub async fn tcp_incoming(address: SocketAddr) -> io::Result<(SocketAddr, Incomi
     Ok((local, Box::pin(incoming)))
 }
 
+/// Accepts a connection only with a permit from `sockets`, which the connection holds until it is dropped. Further connections wait in
+/// the kernel's backlog, where they need no file descriptor.
+///
+/// A server's own limit should be lower, so that it can refuse or replace connections. That limit alone would not bound its sockets,
+/// because a refused or replaced connection takes time to close.
+pub fn limit_sockets(incoming: Incoming, sockets: Arc<Semaphore>) -> Incoming {
+    Box::pin(futures::stream::unfold((incoming, sockets), |(mut incoming, sockets)| async move {
+        let permit = sockets.clone().acquire_owned().await.ok()?;
+        let accepted = incoming.next().await?.map(|io| BoxedIo { _socket_permit: Some(permit), ..io });
+        Some((accepted, (incoming, sockets)))
+    }))
+}
+
 /// Maximum size of an HTTP/2 frame from a peer. With the default of 16 KiB, each message that copies part of a partition would
 /// need dozens of frames.
 const FRAME_BYTES_MAX: u32 = 1 << 20;
@@ -325,7 +347,7 @@ mod tests {
     async fn dual_stack_listener_accepts_ipv4_clients_and_reports_their_ipv4_address() {
         let (address, mut incoming) = tcp_incoming("[::]:0".parse().unwrap()).await.unwrap();
         let client = TcpStream::connect((Ipv4Addr::LOCALHOST, address.port())).await.unwrap();
-        let accepted = futures::StreamExt::next(&mut incoming).await.unwrap().unwrap();
+        let accepted = incoming.next().await.unwrap().unwrap();
         assert_eq!(accepted.addresses().remote, client.local_addr().ok());
     }
 
@@ -333,7 +355,7 @@ mod tests {
     async fn accepted_connections_have_tcp_keepalive() {
         let (address, mut incoming) = tcp_incoming("127.0.0.1:0".parse().unwrap()).await.unwrap();
         let _client = TcpStream::connect(address).await.unwrap();
-        let _accepted = futures::StreamExt::next(&mut incoming).await.unwrap().unwrap();
+        let _accepted = incoming.next().await.unwrap().unwrap();
         // Column 1 is the local address, column 3 the state (01 is established), and column 5 the active timer (02 is keepalive).
         let sockets = std::fs::read_to_string("/proc/self/net/tcp").unwrap();
         let local_port = format!(":{:04X}", address.port());

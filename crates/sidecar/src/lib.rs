@@ -20,6 +20,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use router::Router;
+use socket2::SockRef;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -35,6 +36,10 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Interval at which idle connections to nodes are closed.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(10);
+/// The open files of an application connection: its socket, its connection to a node, and the replacement of that connection.
+const FILES_PER_CONNECTION: usize = 3;
+/// The limit of open files divided by this is left for pooled connections, routed commands, probes and credentials.
+const OTHER_FILES_DIVISOR: usize = 4;
 
 /// Flags of `sidecar`. Each can also be set with an environment variable.
 #[derive(clap::Args)]
@@ -53,7 +58,7 @@ pub struct Arguments {
     /// Address for /healthz and /metrics.
     #[arg(long, env = "ANNULUS_SIDECAR_HTTP", default_value = "[::]:9091")]
     pub http: SocketAddr,
-    /// Maximum number of application connections.
+    /// Maximum number of application connections. It is at most a quarter of the hard limit of open files.
     #[arg(long, env = "ANNULUS_SIDECAR_CONNECTIONS_MAX", default_value_t = 1000)]
     connections_max: usize,
     /// Send single writes directly to the first replica of their key. This saves a round trip, but the failure of any node then closes
@@ -86,15 +91,23 @@ pub struct Sidecar {
 }
 
 impl Sidecar {
-    /// Listens on loopback.
+    /// Listens on loopback. `files_max` is the process's limit of open files.
     ///
     /// # Errors
     /// Fails if the port is in use. Also fails if the pod uses the host's network, because any process on the host could then connect.
-    pub async fn listen(arguments: Arguments) -> anyhow::Result<Self> {
+    pub async fn listen(arguments: Arguments, files_max: usize) -> anyhow::Result<Self> {
         if arguments.pod_ip.is_some() && arguments.pod_ip == arguments.host_ip {
             bail!(
                 "the pod uses the host network, so any process on the host could access the store without \
                  authentication; remove hostNetwork from the pod, or connect to the store directly"
+            );
+        }
+        let connections_allowed = (files_max - files_max / OTHER_FILES_DIVISOR) / FILES_PER_CONNECTION;
+        let connections_max = arguments.connections_max.min(connections_allowed);
+        if connections_max < arguments.connections_max {
+            tracing::warn!(
+                connections_max,
+                "the hard limit of open files allows fewer connections; raise it for more"
             );
         }
         let pool = Arc::new(ConnectionPool::new(Credentials::new(arguments.credentials, arguments.store)));
@@ -103,7 +116,7 @@ impl Sidecar {
             router: Router::new(pool.clone(), arguments.route_writes),
             pool,
             metrics: Metrics::default(),
-            connections_max: arguments.connections_max,
+            connections_max,
         })
     }
 
@@ -154,8 +167,9 @@ impl Sidecar {
                 }
                 Ok(application) => {
                     self.metrics.failed.inc();
-                    // The write cannot block, because the socket's send buffer is still empty.
-                    let _ = application.try_write(b"-ERR max number of clients reached\r\n");
+                    // The write cannot block, because the socket's send buffer is still empty. The runtime does not know that yet, so
+                    // `try_write` would write nothing.
+                    let _ = SockRef::from(&application).send(b"-ERR max number of clients reached\r\n");
                 }
                 Err(error) => {
                     tracing::warn!(%error, "cannot accept a connection");

@@ -22,6 +22,9 @@ pub struct Limits {
     pub connections_max: usize,
     /// Maximum number of connections on the HTTP port. At the limit, a new connection replaces the oldest one.
     pub http_connections_max: usize,
+    /// Maximum number of concurrent TLS handshakes on the peer port. At the limit, a new connection aborts the oldest handshake, which
+    /// is unlikely to be legitimate: a legitimate handshake takes only milliseconds.
+    pub peer_handshakes_max: usize,
     /// Maximum size of the received but unanswered requests of one RESP connection, in bytes.
     pub connection_request_bytes_max: usize,
     /// Maximum size of the unread replies of one RESP connection, in bytes.
@@ -143,6 +146,7 @@ impl Default for Limits {
             siblings_max: 100,
             connections_max: 10_000,
             http_connections_max: 256,
+            peer_handshakes_max: 256,
             connection_request_bytes_max: 32 << 20,
             connection_reply_bytes_max: 32 << 20,
             client_bytes_max: 512 << 20,

@@ -12,7 +12,7 @@ use crate::services::ClusterStatistics;
 use annulus_redis::clients::connection_limiter::ConnectionLimiter;
 use annulus_redis::store::Health;
 use annulus_redis::{Acl, User};
-use annulus_replication::net::Incoming;
+use annulus_replication::net::{self, Incoming};
 use axum::body::Body;
 use axum::extract::connect_info::Connected;
 use axum::extract::{ConnectInfo, Query, Request, State};
@@ -28,6 +28,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use top::Top;
 use walk::Walk;
@@ -58,6 +59,7 @@ pub fn serve_routes(
     shutdown: CancellationToken,
 ) -> BoxFuture<'static, ()> {
     Box::pin(async move {
+        let incoming = net::limit_sockets(incoming, Arc::new(Semaphore::new(2 * connections_max)));
         let limiter = ConnectionLimiter::new(connections_max);
         let service = routes.into_make_service_with_connect_info::<RemoteAddress>();
         let server = axum::serve(Connections { incoming, limiter }, service);

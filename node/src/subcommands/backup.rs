@@ -1,6 +1,7 @@
 //! The command-line tools `annulus-node backup`, `archive`, `restore`, `backups` and `export-rdb`. The first three connect to a
 //! cluster as a guest.
 
+use crate::subcommands::progress_server;
 use crate::subcommands::serve::stop_signal;
 use annulus_backup::{
     Error, Identity, Lineage, Location, Options, Phase, Progress, Recipient, Report, RestoreOptions, Retention,
@@ -442,12 +443,9 @@ impl GuestArguments {
     ) -> Result<(), Error> {
         let progress = Progress::default();
         if let Some(address) = self.http {
-            let listener = tokio::net::TcpListener::bind(address).await;
-            let listener =
-                listener.map_err(|error| Error::Invalid(format!("cannot listen on {address}: {error}")));
-            let listener = listener.inspect_err(|error| eprintln!("{error}"))?;
-            let routes = crate::subcommands::progress_server::routes(progress.clone());
-            tokio::spawn(axum::serve(listener, routes).into_future());
+            let started = progress_server::start(address, progress.clone()).await;
+            let started = started.map_err(|error| Error::Invalid(format!("cannot listen on {address}: {error}")));
+            started.inspect_err(|error| eprintln!("{error}"))?;
         }
         let outcome = match stop_signal() {
             Err(error) => Err(Error::Invalid(error.to_string())),

@@ -4,14 +4,27 @@
 //! can then end a stalled pod that the operator cannot reach. Earlier releases ignore the parameter.
 
 use annulus_backup::Progress;
+use annulus_node::server::http::serve_routes;
+use annulus_replication::net;
 use axum::http::{StatusCode, Uri};
 use axum::routing::get;
 use axum::{Json, Router};
+use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 
-/// Returns the routes of the server.
-pub fn routes(progress: Progress) -> Router {
+/// Maximum number of connections for probes and the operator.
+const CONNECTIONS_MAX: usize = 16;
+
+/// Listens on an address, and serves it until the process exits.
+pub async fn start(address: SocketAddr, progress: Progress) -> std::io::Result<()> {
+    let (_, incoming) = net::tcp_incoming(address).await?;
+    tokio::spawn(serve_routes(incoming, routes(progress), CONNECTIONS_MAX, CancellationToken::new()));
+    Ok(())
+}
+
+fn routes(progress: Progress) -> Router {
     let detector = Arc::new(Mutex::new(StallDetector { counters: [0; 4], changed_at: Instant::now() }));
     let respond = move |uri: Uri| async move {
         let report = progress.published_report();

@@ -3,6 +3,7 @@
 use annulus_node::config::{ClientTls, CrossSlotTransactions, Limits, PipelineOrder, RedisSettings};
 use annulus_node::memory::{MemoryBudgets, available_bytes, limit_huge_pages};
 use annulus_node::node::{self, Identity, Listeners, Resources};
+use annulus_node::open_files::FileBudgets;
 use annulus_node::quarantine;
 use annulus_node::volume::Volume;
 use annulus_proto::v1::SignedRing;
@@ -15,6 +16,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
@@ -84,7 +86,8 @@ pub struct Arguments {
     /// without a limit, a quarter of the machine's memory.
     #[arg(long, env = "ANNULUS_MEMORY_BYTES")]
     memory_bytes: Option<u64>,
-    /// Maximum number of client connections, RESP and gRPC combined. Default: as many as memory allows, up to 10,000.
+    /// Maximum number of client connections, RESP and gRPC combined. Default: as many as memory allows, up to 10,000. The hard
+    /// limit of open files may lower it.
     #[arg(long, env = "ANNULUS_CONNECTIONS_MAX")]
     connections_max: Option<usize>,
     /// Reject writes when the disk has less free space than this, in bytes. In cache mode, writes may use a quarter of it.
@@ -135,8 +138,8 @@ pub struct Arguments {
     transfer_bytes_per_second: Option<u64>,
 }
 
-/// Runs the node until SIGTERM or SIGINT.
-pub async fn run(arguments: Arguments) -> anyhow::Result<()> {
+/// Runs the node until SIGTERM or SIGINT. `files_max` is the process's limit of open files.
+pub async fn run(arguments: Arguments, files_max: usize) -> anyhow::Result<()> {
     let shutdown = CancellationToken::new();
     let stop_delay = Duration::from_secs(arguments.stop_delay_seconds);
     stop_on_signals(&shutdown, stop_delay, arguments.exit_with_stdin)?;
@@ -144,7 +147,8 @@ pub async fn run(arguments: Arguments) -> anyhow::Result<()> {
     let memory = MemoryBudgets::new(memory_bytes);
     limit_huge_pages(memory_bytes);
     tracing::info!(mebibytes = memory_bytes >> 20, "memory budget");
-    let limits = build_limits(&arguments, &memory);
+    let files = FileBudgets::new(files_max)?;
+    let limits = build_limits(&arguments, &memory, &files);
     warn_about_obsolete_flags(&arguments);
     let tls = load_credentials(&arguments)?;
     if let Some(path) = &arguments.acl_file {
@@ -154,9 +158,11 @@ pub async fn run(arguments: Arguments) -> anyhow::Result<()> {
     let options = FjallOptions {
         cache_bytes: arguments.cache_bytes.unwrap_or(memory.block_cache),
         write_buffer_bytes: memory.memtable_bytes().min(defaults.write_buffer_bytes),
+        open_tables_max: files.tables,
         ..defaults
     };
-    let Some((directory, engine)) = open_usable_volume(&arguments, &options, tls.as_ref(), &shutdown).await?
+    let Some((directory, engine)) =
+        open_usable_volume(&arguments, &options, &files, tls.as_ref(), &shutdown).await?
     else {
         return Ok(());
     };
@@ -170,7 +176,7 @@ pub async fn run(arguments: Arguments) -> anyhow::Result<()> {
         incarnation: directory.incarnation(),
         name: arguments.name.clone(),
     };
-    let listeners = listen(&arguments).await?;
+    let listeners = listen(&arguments, &files).await?;
     tracing::info!(name = identity.name, incarnation = %identity.incarnation, "node started");
     node::run(identity, limits, listeners, net::tcp_connector(), resources, ring, shutdown).await?;
     tracing::info!("node stopped");
@@ -229,6 +235,7 @@ fn read_ring(path: &Path) -> Option<SignedRing> {
 async fn open_usable_volume(
     arguments: &Arguments,
     options: &FjallOptions,
+    files: &FileBudgets,
     tls: Option<&Arc<Tls>>,
     shutdown: &CancellationToken,
 ) -> anyhow::Result<Option<(DataDirectory, FjallEngine)>> {
@@ -246,6 +253,8 @@ async fn open_usable_volume(
             Some(ring) => ring,
             None => {
                 let peer = open_port("the operator", arguments.peer).await?;
+                let peer =
+                    net::limit_sockets(peer, Arc::new(Semaphore::new(files.peer_sockets + files.client_sockets)));
                 let http = open_port("probes", arguments.http).await?;
                 let ring = quarantine::run(cluster, &unusable.report, peer, http, tls.cloned(), shutdown).await;
                 let Some(ring) = ring else { return Ok(None) };
@@ -256,11 +265,13 @@ async fn open_usable_volume(
     }
 }
 
-async fn listen(arguments: &Arguments) -> anyhow::Result<Listeners> {
+async fn listen(arguments: &Arguments, files: &FileBudgets) -> anyhow::Result<Listeners> {
+    let client_sockets = Arc::new(Semaphore::new(files.client_sockets));
+    let peer_sockets = Arc::new(Semaphore::new(files.peer_sockets));
     Ok(Listeners {
-        resp: open_port("RESP", arguments.resp).await?,
-        grpc: open_port("gRPC", arguments.grpc).await?,
-        peer: open_port("peers", arguments.peer).await?,
+        resp: net::limit_sockets(open_port("RESP", arguments.resp).await?, client_sockets.clone()),
+        grpc: net::limit_sockets(open_port("gRPC", arguments.grpc).await?, client_sockets),
+        peer: net::limit_sockets(open_port("peers", arguments.peer).await?, peer_sockets),
         http: open_port("HTTP", arguments.http).await?,
     })
 }
@@ -272,14 +283,25 @@ async fn open_port(purpose: &str, address: SocketAddr) -> anyhow::Result<Incomin
     Ok(incoming)
 }
 
-fn build_limits(arguments: &Arguments, memory: &MemoryBudgets) -> Limits {
+fn build_limits(arguments: &Arguments, memory: &MemoryBudgets, files: &FileBudgets) -> Limits {
     let bytes = |budget: u64| usize::try_from(budget).unwrap_or(usize::MAX);
     let limits = Limits::default();
+    let wanted_connections =
+        arguments.connections_max.unwrap_or(memory.connections_max().min(limits.connections_max));
+    let connections_max = wanted_connections.min(files.connections_max());
+    if connections_max < wanted_connections {
+        tracing::warn!(
+            connections_max,
+            "the hard limit of open files allows fewer client connections; raise it for more"
+        );
+    }
     Limits {
         value_bytes_max: arguments.value_bytes_max,
         hint_bytes_max: arguments.hint_bytes_max,
         key_log_bytes_max: arguments.key_log_bytes_max,
-        connections_max: arguments.connections_max.unwrap_or(memory.connections_max().min(limits.connections_max)),
+        connections_max,
+        http_connections_max: files.http_connections,
+        peer_handshakes_max: files.peer_handshakes_max().min(limits.peer_handshakes_max),
         client_bytes_max: bytes(memory.clients),
         commit_queue_bytes_max: bytes(memory.commit_queue),
         peer_queue_bytes_max: bytes(memory.peers),

@@ -14,8 +14,8 @@ use tokio_util::sync::CancellationToken;
 /// Maximum number of connections for probes and metrics.
 const HTTP_CONNECTIONS_MAX: usize = 16;
 
-/// Runs the sidecar until SIGTERM or SIGINT.
-pub async fn run(arguments: Arguments) -> anyhow::Result<()> {
+/// Runs the sidecar until SIGTERM or SIGINT. `files_max` is the process's limit of open files.
+pub async fn run(arguments: Arguments, files_max: usize) -> anyhow::Result<()> {
     let stop = CancellationToken::new();
     let stop_signal = stop_signal()?;
     let on_signal = stop.clone();
@@ -25,7 +25,7 @@ pub async fn run(arguments: Arguments) -> anyhow::Result<()> {
     });
     let port = arguments.port;
     let http_address = arguments.http;
-    let sidecar = Sidecar::listen(arguments).await?;
+    let sidecar = Sidecar::listen(arguments, files_max).await?;
     let (bound_address, http_connections) = net::tcp_incoming(http_address)
         .await
         .with_context(|| format!("listening on {http_address} for probes"))?;

@@ -18,10 +18,9 @@ use tokio_util::sync::CancellationToken;
 
 /// How long a connection may take to send its first bytes.
 const PREFACE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Limit on the total of peer streams and connections whose protocol is not known yet. Connections passed on to gRPC do not count.
-const CONNECTIONS_MAX: usize = 4096;
 
 /// Serves the peer streams among the incoming connections until `stop` is cancelled, and returns the other connections for gRPC.
+/// The caller must [limit](crate::net::limit_sockets) the number of connections.
 pub fn split_protocols(mut incoming: Incoming, service: Arc<PeerService>, stop: CancellationToken) -> Incoming {
     let (grpc, grpc_rx) = mpsc::channel(1);
     tokio::spawn(async move {
@@ -30,7 +29,7 @@ pub fn split_protocols(mut incoming: Incoming, service: Arc<PeerService>, stop: 
             let accepted = tokio::select! {
                 () = stop.cancelled() => return,
                 Some(_) = connections.join_next(), if !connections.is_empty() => continue,
-                accepted = incoming.next(), if connections.len() < CONNECTIONS_MAX => accepted,
+                accepted = incoming.next() => accepted,
             };
             match accepted {
                 None => return,

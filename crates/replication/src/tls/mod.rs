@@ -35,9 +35,6 @@ use tokio_stream::wrappers::ReceiverStream;
 
 /// Timeout for a handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of concurrent handshakes on the peer port. A new connection beyond this limit aborts the oldest handshake,
-/// which is unlikely to be legitimate: a legitimate handshake takes only milliseconds.
-const INCOMING_HANDSHAKES_MAX: usize = 256;
 /// Maximum number of concurrent outgoing handshakes. A handshake uses CPU time at both ends. Without a limit, all handshakes
 /// could time out when many nodes start together.
 const OUTGOING_HANDSHAKES_MAX: usize = 4;
@@ -171,7 +168,8 @@ impl Tls {
     }
 
     /// Yields the authenticated connections to the peer port, each with the role of its certificate, until the returned stream is dropped.
-    pub fn accept_members(self: &Arc<Self>, mut incoming: Incoming) -> Incoming {
+    /// A connection beyond `handshakes_max` concurrent handshakes aborts the oldest one.
+    pub fn accept_members(self: &Arc<Self>, mut incoming: Incoming, handshakes_max: usize) -> Incoming {
         let tls = self.clone();
         let (accepted, receiver) = mpsc::channel(1);
         tokio::spawn(async move {
@@ -184,9 +182,9 @@ impl Tls {
                     next = incoming.next() => next,
                 };
                 let Some(next) = next else { return };
-                if oldest_first.len() >= INCOMING_HANDSHAKES_MAX {
+                if oldest_first.len() >= handshakes_max {
                     oldest_first.retain(|handshake| !handshake.is_finished());
-                    if oldest_first.len() >= INCOMING_HANDSHAKES_MAX
+                    if oldest_first.len() >= handshakes_max
                         && let Some(oldest) = oldest_first.pop_front()
                     {
                         oldest.abort();
