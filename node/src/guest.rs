@@ -23,10 +23,11 @@ use annulus_redis::BackupRegistry;
 use annulus_redis::database::Database;
 use annulus_redis::store::{CommandStore, Consistency, KeyValue};
 use annulus_replication::net::{self, ChannelError, Connector};
-use annulus_replication::peers::{CallError, call};
+use annulus_replication::peers::{CallError, Peers, call};
 use annulus_replication::ring_state::InstallError;
 use annulus_replication::storage::MemoryEngine;
 use annulus_replication::sync::{ExportReader, unpack_objects};
+use annulus_replication::tasks::Tasks;
 use annulus_replication::tls::Tls;
 use bytes::Bytes;
 use dynamo::preference::MemberIndex;
@@ -36,7 +37,7 @@ use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio_util::sync::{CancellationToken, DropGuard};
+use tokio_util::sync::DropGuard;
 use tonic::transport::Channel;
 use uuid::Uuid;
 
@@ -121,26 +122,29 @@ impl Guest {
             incarnation: Uuid::new_v4(),
             name: String::from("guest"),
         };
-        let background = CancellationToken::new();
-        let dispatcher = Dispatcher::new(node::assemble(identity, limits, connector, resources, &background)?);
+        let tasks = Tasks::default();
+        let background = tasks.stop_token().clone().drop_guard();
+        let dispatcher = Dispatcher::new(node::assemble(identity, limits, connector, resources, &tasks)?);
         let parts = &dispatcher.parts;
         // `install` takes a callback that waits for local writes under the previous ring, although a guest has no such writes.
         parts.ring.install(ring, || parts.replica.fence_writers()).await?;
         // Keep a connection to each member of the current ring.
-        tokio::spawn(parts.peers.clone().follow_ring());
-        tokio::spawn(background.clone().run_until_cancelled_owned(poll_rings(parts.clone())));
-        if let Some(tls) = parts.tls.clone() {
-            tokio::spawn(background.clone().run_until_cancelled_owned(tls.reload_periodically()));
+        tasks.spawn("ring-follower", &parts.peers, Peers::follow_ring);
+        tasks.spawn("ring-poller", parts, poll_rings);
+        if let Some(tls) = &parts.tls {
+            tasks.spawn("credentials-reload", tls, Tls::reload_periodically);
         }
         let mut votes = parts.peers.clone().guard_clock();
         // The first poll starts the first vote, for which `is_time_confirmed` then waits.
-        if futures::poll!(tokio::task::unconstrained(&mut votes)).is_pending() {
-            tokio::spawn(background.clone().run_until_cancelled_owned(votes));
-        }
+        let is_running = futures::poll!(tokio::task::unconstrained(&mut votes)).is_pending();
+        let mut first_run = is_running.then_some(votes);
+        tasks.spawn("clock-guard", &parts.peers, move |peers| {
+            first_run.take().unwrap_or_else(|| peers.guard_clock())
+        });
         if !parts.peers.is_time_confirmed().await {
             tracing::warn!("too few nodes have reported their time; using this host's clock until they do");
         }
-        Ok(Self { dispatcher, _background: background.drop_guard() })
+        Ok(Self { dispatcher, _background: background })
     }
 
     /// Returns the store, which reads and writes through the replicas.

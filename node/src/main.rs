@@ -2,6 +2,7 @@
 
 use annulus_node::memory::available_bytes;
 use annulus_node::{log_filter, open_files};
+use annulus_replication::tasks::build_with_lasting_threads;
 use anyhow::Context;
 use clap::{Parser, Subcommand};
 use std::fs::File;
@@ -9,6 +10,7 @@ use std::io::Write;
 use std::path::Path;
 use subcommands::{backup, copy};
 use subcommands::{convert_rdb, dev, serve, sidecar};
+use tokio::runtime::{Builder, Runtime};
 use tracing::Level;
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt;
@@ -128,19 +130,22 @@ fn default_log_filter() -> Targets {
 /// Memory to allow for each runtime thread, because the allocator reserves memory per thread. A container with too little memory
 /// for two threads uses a single thread, even on a host with many CPUs.
 const MEMORY_BYTES_PER_THREAD: u64 = 64 << 20;
+/// Limits the threads for name lookups, long reads and file transfers. They never exit, so a burst must not start hundreds.
+const BLOCKING_THREADS_PER_THREAD: usize = 64;
 
 /// Builds a single-threaded runtime if only one thread is wanted, and a multi-threaded runtime otherwise. `TOKIO_WORKER_THREADS` says
 /// how many threads are wanted. If it is not set, `threads` does. The default is one for each CPU, limited by the available memory.
-fn build_runtime(threads: Option<usize>) -> std::io::Result<tokio::runtime::Runtime> {
+fn build_runtime(threads: Option<usize>) -> std::io::Result<Runtime> {
     let configured = std::env::var("TOKIO_WORKER_THREADS").ok().and_then(|text| text.parse().ok());
     let threads = configured.or(threads).unwrap_or_else(|| {
         let threads_max = usize::try_from(available_bytes() / MEMORY_BYTES_PER_THREAD).unwrap_or(usize::MAX);
         std::thread::available_parallelism().map_or(1, usize::from).min(threads_max.max(1))
     });
-    if threads == 1 {
-        return tokio::runtime::Builder::new_current_thread().enable_all().build();
-    }
-    tokio::runtime::Builder::new_multi_thread().worker_threads(threads).enable_all().build()
+    let mut builder = if threads == 1 { Builder::new_current_thread() } else { Builder::new_multi_thread() };
+    let blocking_threads_max = BLOCKING_THREADS_PER_THREAD * threads;
+    build_with_lasting_threads(
+        builder.worker_threads(threads).max_blocking_threads(blocking_threads_max).enable_all(),
+    )
 }
 
 #[test]

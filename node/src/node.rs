@@ -2,11 +2,13 @@
 //!
 //! `NodeParts` holds the components. The `Dispatcher` passes the requests of clients and peers to them.
 
+mod background;
+
 use crate::config::Limits;
 use crate::control::{ControlService, RING_BYTES_MAX, check_role};
 use crate::dispatcher::Dispatcher;
 use crate::parts::NodeParts;
-use crate::reclamation::{Backpressure, Collector, Evictor, run_sweeps};
+use crate::reclamation::{Backpressure, Collector, Evictor};
 use crate::server;
 use crate::services::{BulkService, NodeMetrics, WaitMetrics};
 use annulus_pki::Role;
@@ -18,24 +20,23 @@ use annulus_replication::clock::SystemClock;
 use annulus_replication::coordinator::Coordinator;
 use annulus_replication::net::{self, Connector, Incoming};
 use annulus_replication::peers::{
-    Clients, FRAME_BYTES_MAX, MESSAGE_BYTES_MAX, PeerService, Peers, StallMeter, split_protocols,
+    FRAME_BYTES_MAX, MESSAGE_BYTES_MAX, PeerService, Peers, StallMeter, split_protocols,
 };
 use annulus_replication::replica::{self, Overlay, Overlays, Replica, maintenance};
 use annulus_replication::ring_state::RingState;
 use annulus_replication::storage::{ActorIds, Committer, DiskMetrics, Engine, EngineError, Keyspace};
-use annulus_replication::sync::{AntiEntropy, Handover, HintedHandoff, PartitionCopier, Puller, Snapshots};
+use annulus_replication::sync::{AntiEntropy, PartitionCopier, Puller, Snapshots};
+use annulus_replication::tasks::{TaskFailure, Tasks};
 use annulus_replication::timing::READ_LEASE_TERM;
 use annulus_replication::tls::Tls;
-use annulus_replication::transactions::recover_pending_transactions;
+use futures::TryStreamExt;
 use futures::future::BoxFuture;
-use futures::{FutureExt, TryStreamExt};
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, UNIX_EPOCH};
-use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::service::interceptor::InterceptedService;
@@ -49,6 +50,9 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Timeout for each of the two waits in `drain_peers`: for the requests of peers, and for this node's own in-flight work.
 const PEER_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long background tasks may take to finish during shutdown.
+const TASKS_STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Timeout for connecting to a member. If it expires, the member is down or its address has changed.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -115,9 +119,9 @@ impl Resources {
         let committer = Committer::start(engine.clone(), limits, move |changes, stored| {
             committer_overlays.committed(changes, stored.is_ok());
         });
-        let committer = committer.map_err(|error| NodeError::Server("committer", error.to_string()))?;
+        let committer = committer.map_err(|error| NodeError::Thread("committer", error.to_string()))?;
         let actor_ids = ActorIds::open(engine.clone(), rand::random())?;
-        let stalls = StallMeter::start().map_err(|error| NodeError::Server("stall meter", error.to_string()))?;
+        let stalls = StallMeter::start().map_err(|error| NodeError::Thread("stall meter", error.to_string()))?;
         Ok(Self {
             engine,
             committer,
@@ -139,9 +143,12 @@ pub enum NodeError {
     /// The engine has failed and must be reopened. All acknowledged writes are on disk.
     #[error("storage has failed; the node must restart")]
     Broken,
-    /// A server exited unexpectedly.
-    #[error("the {0} server stopped: {1}")]
-    Server(&'static str, String),
+    /// A thread cannot be started.
+    #[error("cannot start the {0}: {1}")]
+    Thread(&'static str, String),
+    /// A task that cannot restart, such as a server, has ended.
+    #[error(transparent)]
+    Task(#[from] TaskFailure),
 }
 
 /// Creates the overlays of the keyspaces. The committer must call [`Overlays::committed`] after each commit.
@@ -174,8 +181,9 @@ pub fn run(
 ) -> BoxFuture<'static, Result<(), NodeError>> {
     Box::pin(async move {
         let committer = resources.committer.clone();
-        let background = CancellationToken::new();
-        let dispatcher = Dispatcher::new(assemble(identity, limits, connector, resources, &background)?);
+        let tasks = Tasks::default();
+        let _stop_if_dropped = tasks.stop_token().clone().drop_guard();
+        let dispatcher = Dispatcher::new(assemble(identity, limits, connector, resources, &tasks)?);
         let parts = &dispatcher.parts;
         // The previous process may have granted read leases that this process does not know about. Wait until they have expired. A node
         // at epoch 0 has never had a ring, so it has granted no leases.
@@ -189,14 +197,9 @@ pub fn run(
                 tracing::warn!(%error, "cannot install the ring document given at startup");
             }
         }
-        let mut tasks = start_background(&dispatcher, &background);
-        // Sweeps are transactions that delete garbage, such as expired hash fields. Unlike the tasks of `start_background`,
-        // `run_sweeps` is not cancelled at an arbitrary await point: it first finishes the transactions that it has started.
-        tasks.spawn(run_sweeps(dispatcher.clone(), parts.collector.clone(), background.clone()));
-        tasks.spawn(parts.evictor.clone().run(dispatcher.clone(), background.clone()));
-        let served = serve(&dispatcher, listeners, &shutdown).await;
-        background.cancel();
-        let have_tasks_finished = join_tasks(tasks).await;
+        background::start(&tasks, &dispatcher);
+        let served = serve(&tasks, &dispatcher, listeners, &shutdown).await;
+        let have_tasks_finished = tokio::time::timeout(TASKS_STOP_TIMEOUT, tasks.stop()).await.is_ok();
         committer.close().await;
         if have_tasks_finished && served.is_ok() {
             save_counters(parts);
@@ -205,13 +208,13 @@ pub fn run(
     })
 }
 
-/// Creates the node's components. Cancelling `background` closes the connections to peers.
+/// Creates the node's components. Stopping `tasks` closes the connections to peers.
 pub(crate) fn assemble(
     identity: Identity,
     limits: Limits,
     connector: Connector,
     resources: Resources,
-    background: &CancellationToken,
+    tasks: &Tasks,
 ) -> Result<NodeParts, NodeError> {
     let limits = Arc::new(limits);
     let Resources { engine, committer, overlays, actor_ids, wall, stalls, tls } = resources;
@@ -225,8 +228,7 @@ pub(crate) fn assemble(
     let ring = Arc::new(ring?);
     let replica_parts = replica::ReplicaParts { engine, committer, overlays, ring: ring.clone(), actor_ids, wall };
     let replica = Arc::new(Replica::open(replica_parts, &limits)?);
-    let peers =
-        Peers::new(ring.clone(), replica.clone(), connector, limits.clone(), stalls, background.child_token());
+    let peers = Peers::new(ring.clone(), replica.clone(), connector, limits.clone(), stalls, tasks.clone());
     // `Puller` fetches data from other members. `PartitionCopier` uses it to copy the key ranges of which this node becomes a replica.
     let puller = Puller::new(ring.clone(), replica.clone(), peers.clone());
     let copier = PartitionCopier::open(puller.clone())?;
@@ -273,69 +275,6 @@ pub(crate) fn assemble(
     })
 }
 
-/// Starts the node's background tasks. `stop` cancels each of them at any await point.
-fn start_background(dispatcher: &Arc<Dispatcher>, stop: &CancellationToken) -> JoinSet<()> {
-    let NodeParts { limits, replica, peers, puller, copier, anti_entropy, collector, tls, client_metrics, .. } =
-        &*dispatcher.parts;
-    let mut tasks = JoinSet::new();
-    let mut start = |task: BoxFuture<'static, ()>| {
-        tasks.spawn(stop.clone().run_until_cancelled_owned(task).map(drop));
-    };
-    if let Some(tls) = tls {
-        start(tls.clone().reload_periodically().boxed());
-    }
-    start(peers.clone().guard_clock());
-    start(peers.clone().follow_ring().boxed());
-    let clients = MonitoredClients { metrics: client_metrics.clone(), tls: tls.clone(), requests: 0 };
-    start(peers.clone().monitor(Box::new(clients)));
-    // The engine needs the size of the live data to decide when to reclaim space.
-    start(maintenance::run_live_data_reporter(replica.clone(), limits.disk_reserve_bytes).boxed());
-    start(maintenance::run_checkpointer(replica.clone(), limits.disk_reserve_bytes).boxed());
-    start(replica.data.clone().rebuild_index().boxed());
-    start(maintenance::run_key_log_trimmer(replica.clone(), limits.clone()).boxed());
-    start(copier.clone().run());
-    start(anti_entropy.clone().run());
-    // Hands over the data of key ranges that this node no longer replicates.
-    start(Handover::new(puller.clone()).run());
-    start(collector.clone().run().boxed());
-    start(HintedHandoff::new(limits.hint_delivery_interval, puller.clone()).run());
-    start(recover_pending_transactions(dispatcher.parts.coordinator.transactions.clone()));
-    start(dispatcher.keyspace_events.clone().publish_removed_keys(dispatcher.clone()).boxed());
-    start(dispatcher.keyspace_events.clone().announce_periodically(dispatcher.clone()).boxed());
-    start(dispatcher.pubsub.clone().watch_members().boxed());
-    // Exchanges the invalidations for `CLIENT TRACKING` with the other nodes.
-    start(dispatcher.tracking.clone().exchange_changes().boxed());
-    start(dispatcher.wait_queues.clone().wake_blocked_clients().boxed());
-    start(dispatcher.scripts.clone().copy_to_successor().boxed());
-    start(dispatcher.doctor.history.clone().record().boxed());
-    tasks
-}
-
-struct MonitoredClients {
-    metrics: Arc<FrontEndMetrics>,
-    tls: Option<Arc<Tls>>,
-    /// The number of requests at the last sample.
-    requests: u64,
-}
-
-impl Clients for MonitoredClients {
-    fn are_active(&mut self) -> bool {
-        // Reads from the cache and blocking commands need no admission permit, so `admission` does not see them.
-        // Clients therefore also count as active if they have sent this many requests since the last sample.
-        const REQUESTS_MIN: u64 = 250;
-        let before = std::mem::replace(&mut self.requests, self.metrics.requests());
-        self.metrics.admission.is_active() || self.requests >= before + REQUESTS_MIN
-    }
-
-    fn limit(&self, execution_time: Option<Duration>) {
-        self.metrics.admission.adjust(execution_time);
-    }
-
-    fn turn_sidecars_away(&self, is_sick: bool) {
-        self.tls.iter().for_each(|tls| tls.is_sick.store(is_sick, Relaxed));
-    }
-}
-
 /// Rejects a request to the peer API unless the caller is a node.
 fn require_node_role(request: Request<()>) -> Result<Request<()>, Status> {
     check_role(&request, Role::Node)?;
@@ -369,6 +308,7 @@ fn registry_with_build_info() -> Registry {
 
 /// Serves on all listeners until `shutdown` is cancelled. If a server exits unexpectedly, the node stops.
 async fn serve(
+    tasks: &Tasks,
     dispatcher: &Arc<Dispatcher>,
     listeners: Listeners,
     shutdown: &CancellationToken,
@@ -405,15 +345,16 @@ async fn serve(
         .add_service(ControlServer::new(control_service(dispatcher)).max_decoding_message_size(RING_BYTES_MAX));
     let peer_grpc = split_protocols(peer, peer_streams.clone(), clients_done.clone());
     let peer_server = peer_router.serve_with_incoming_shutdown(peer_grpc, clients_done.clone().cancelled_owned());
-    let mut peer_server = tokio::spawn(peer_server);
+    tasks.spawn_essential("peer-server", &clients_done, peer_server);
     let web = server::http::serve(http, store.clone(), acl.clone(), metrics.clone(), clients_done.clone());
-    let web = tokio::spawn(web);
+    let web = tasks.spawn_essential("http-server", &clients_done, web);
     peer_streams.wait_for_peers().await;
     dispatcher.keyspace_events.learn_subscriptions().await;
     let stop_clients = CancellationToken::new();
-    tokio::spawn(drain_clients(dispatcher.clone(), shutdown.clone(), stop_clients.clone()));
+    let draining = drain_clients(dispatcher.clone(), shutdown.clone(), stop_clients.clone());
+    tasks.spawn_essential("client-drain", &stop_clients, draining);
     let grpc_server = server::grpc::serve(grpc, store.clone(), acl.clone(), metrics, stop_clients.clone());
-    let mut grpc_server = tokio::spawn(grpc_server);
+    let grpc_server = tasks.spawn_essential("grpc-server", &stop_clients, grpc_server);
     let resp = resp.map_ok(|io| {
         let addresses = io.addresses();
         (server::resp::RespIo(io), addresses)
@@ -422,15 +363,12 @@ async fn serve(
     let result = tokio::select! {
         () = resp_server => Ok(()),
         () = wait_for_storage_failure(parts) => Err(NodeError::Broken),
-        reason = wait_for_unexpected_exit(&mut grpc_server, &stop_clients) => Err(NodeError::Server("gRPC", reason)),
-        outcome = &mut peer_server => Err(NodeError::Server("peer", format!("{outcome:?}"))),
+        failure = tasks.wait_for_failure() => Err(failure.into()),
     };
     shutdown.cancel();
     stop_clients.cancel();
     dispatcher.pubsub.finish_handover().await;
-    if !grpc_server.is_finished() {
-        let _ = tokio::time::timeout(DRAIN_TIMEOUT, grpc_server).await;
-    }
+    let _ = tokio::time::timeout(DRAIN_TIMEOUT, grpc_server).await;
     dispatcher.scripts.hand_over().await;
     // Disconnect from the peers only after the last client is done, because the clients' requests may depend on the peers.
     futures::join!(dispatcher.keyspace_events.close(), drain_peers(parts, &peer_streams));
@@ -478,19 +416,6 @@ async fn drain_peers(parts: &NodeParts, service: &PeerService) {
     let _ = tokio::time::timeout(PEER_DRAIN_TIMEOUT, parts.peers.flush()).await;
 }
 
-/// Returns the outcome of `server` if it exits before `shutdown` is cancelled. Otherwise never returns: an idle server exits
-/// immediately on shutdown, and its exit must not interrupt the other servers while they are still answering clients.
-async fn wait_for_unexpected_exit<T: std::fmt::Debug>(
-    server: &mut JoinHandle<T>,
-    shutdown: &CancellationToken,
-) -> String {
-    let outcome = server.await;
-    if shutdown.is_cancelled() {
-        std::future::pending::<()>().await;
-    }
-    format!("{outcome:?}")
-}
-
 /// Returns when storage has failed permanently. Only reopening the engine helps, so the node exits and is restarted.
 async fn wait_for_storage_failure(parts: &NodeParts) {
     while !parts.replica.committer().is_broken() {
@@ -498,12 +423,6 @@ async fn wait_for_storage_failure(parts: &NodeParts) {
     }
     // Unlike in a normal shutdown, the node cannot serve its peers while its clients finish.
     parts.peers.announce_shutdown();
-}
-
-/// Waits up to five seconds for the tasks to finish. Returns whether all have finished.
-async fn join_tasks(mut tasks: JoinSet<()>) -> bool {
-    let all = async { while tasks.join_next().await.is_some() {} };
-    tokio::time::timeout(Duration::from_secs(5), all).await.is_ok()
 }
 
 /// Saves the node's key and byte counters, so that the next start does not have to replay the log of their changes.

@@ -16,14 +16,15 @@ use annulus_proto::v1::{
     StatusRequest,
 };
 use annulus_replication::net::Incoming;
+use annulus_replication::tasks::Tasks;
 use annulus_replication::tls::Tls;
 use axum::Router;
 use axum::http::StatusCode;
 use axum::routing::get;
 use bytes::Bytes;
 use dynamo::ring::from_json;
+use futures::StreamExt;
 use futures::future::BoxFuture;
-use futures::{FutureExt, StreamExt};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -53,7 +54,8 @@ pub fn run<'a>(
             "this node is not serving requests: {}",
             report.message
         );
-        let stop = shutdown.child_token();
+        let background = Tasks::default();
+        let stop = background.stop_token().clone();
         let mut tasks = JoinSet::new();
         // The peer port must be free when this function returns, because the node then binds it again. `port_closed` signals that it is
         // free: the listener owns `port_guard`, so dropping the listener cancels the token.
@@ -65,7 +67,7 @@ pub fn run<'a>(
         }));
         let peer_listener = match &tls {
             Some(tls) => {
-                tasks.spawn(stop.clone().run_until_cancelled_owned(tls.clone().reload_periodically()).map(drop));
+                background.spawn("credentials-reload", tls, Tls::reload_periodically);
                 tls.accept_members(peer_listener, Limits::default().peer_handshakes_max)
             }
             None => peer_listener,

@@ -174,6 +174,23 @@ tests:
             exp_annotations:
               summary: "shop/demo-0: the internal invariant WriteIsLatest has failed. Take a backup, and report this bug"
               runbook_url: "runbook#annulusinvariantfailed"
+  # One task is restarted once, in minute 5.
+  - interval: 1m
+    input_series:
+      - series: 'annulus_task_restarts_total{namespace="shop",pod="demo-0",task="anti-entropy"}'
+        values: "0x4 1x30"
+      - series: 'annulus_task_restarts_total{namespace="shop",pod="demo-0",task="checkpointer"}'
+        values: "0x35"
+    alert_rule_test:
+      - eval_time: 6m
+        alertname: AnnulusTaskRestarted
+        exp_alerts:
+          - exp_labels: {severity: warning, namespace: shop, pod: demo-0, task: anti-entropy}
+            exp_annotations:
+              summary: "shop/demo-0: the background task anti-entropy has failed and was restarted. The node's log has the cause"
+              runbook_url: "runbook#annulustaskrestarted"
+      - eval_time: 25m
+        alertname: AnnulusTaskRestarted
   # Garbage collection is blocked from minute 10 on. The clock of demo-1 is two seconds behind.
   - interval: 1m
     input_series:

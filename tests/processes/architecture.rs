@@ -125,6 +125,7 @@ fn modules_depend_only_on_lower_layers() -> anyhow::Result<()> {
             "../crates/replication/src",
             &[
                 "invariant",
+                "tasks",
                 "timing",
                 "clock",
                 "net",

@@ -35,6 +35,7 @@ mod sidecar;
 mod skipped_keys; // Restores of keys that cannot be stored.
 mod standby; // Backups that a standby must not or cannot apply.
 mod tenants;
+mod threads; // Programs that cannot start threads for a while.
 mod to_redis; // Migration to a Redis server.
 mod undo; // Restores of selected keys into a running ring.
 mod version;

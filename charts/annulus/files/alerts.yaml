@@ -63,6 +63,11 @@ alerts:
     for: 0m
     severity: critical
     summary: "{{ $labels.namespace }}/{{ $labels.pod }}: the internal invariant {{ $labels.invariant }} has failed. Take a backup, and report this bug"
+  - alert: AnnulusTaskRestarted
+    expr: increase(annulus_task_restarts_total[15m]) > 0
+    for: 0m
+    severity: warning
+    summary: "{{ $labels.namespace }}/{{ $labels.pod }}: the background task {{ $labels.task }} has failed and was restarted. The node's log has the cause"
   - alert: AnnulusClockSkew
     expr: abs(annulus_clock_skew_seconds) > 0.05
     for: 10m

@@ -207,15 +207,19 @@ impl FjallEngine {
             }
             return;
         }
-        let Some(before_split) = before_split.take() else { return };
+        let Some(callback) = before_split.take() else { return };
+        // Share the callback with the thread, so that it is not lost if the thread cannot start.
+        let callback = Arc::new(Mutex::new(Some(callback)));
+        let thread_callback = callback.clone();
         let store = self.store.clone();
         let compactions = self.compactions.clone();
         let split = move || {
-            before_split()?;
+            thread_callback.lock().take().map_or(Ok(()), |callback| callback())?;
             split::run(&store, &compactions)
         };
         if let Err(error) = self.store.lifecycle.spawn(ThreadKind::Splitter, split) {
-            tracing::error!(%error, "cannot start splitting the store; will retry at the next start");
+            tracing::warn!(%error, "cannot start splitting the store; retrying");
+            *before_split = callback.lock().take();
         }
     }
 

@@ -43,4 +43,4 @@ pub use engine::{
     Mutation, Page, RangeSnapshot, ScanRange, check_keys,
 };
 pub use fjall_engine::{BeforeSplit, FjallEngine, FjallOptions};
-pub use memory_engine::{MemoryEngine, MemoryKeyspaces, ScanStats};
+pub use memory_engine::{MemoryEngine, MemoryKeyspaces, ReadFault, ScanStats};

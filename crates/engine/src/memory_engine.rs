@@ -55,7 +55,16 @@ impl MemoryKeyspaces {
     }
 }
 
-/// An in-memory engine with fault injection: a full disk, failed commits, and a *broken* state. A broken engine rejects
+/// How the reads of a [`MemoryEngine`] fail.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ReadFault {
+    /// They return an error.
+    Error,
+    /// They panic, without calling the panic hook.
+    Panic,
+}
+
+/// An in-memory engine with fault injection: a full disk, failed reads and commits, and a *broken* state. A broken engine rejects
 /// all commits, as a real engine does after a disk error until it is reopened.
 #[derive(Debug)]
 pub struct MemoryEngine(Mutex<State>);
@@ -68,6 +77,7 @@ struct State {
     broken: bool,
     commit_delay: Duration,
     read_time: Duration,
+    read_fault: Option<ReadFault>,
     commits: u64,
     scanned: [ScanStats; KEYSPACE_COUNT],
     read_bytes: u64,
@@ -100,6 +110,7 @@ impl MemoryEngine {
             broken: false,
             commit_delay: Duration::ZERO,
             read_time: Duration::ZERO,
+            read_fault: None,
             commits: 0,
             read_bytes: 0,
             scanned: Default::default(),
@@ -129,6 +140,11 @@ impl MemoryEngine {
     /// Sets the result of [`Engine::simulated_read_time`].
     pub fn set_read_time(&self, time: Duration) {
         self.0.lock().read_time = time;
+    }
+
+    /// Makes all reads and scans fail, or with `None` succeed again.
+    pub fn set_read_fault(&self, fault: Option<ReadFault>) {
+        self.0.lock().read_fault = fault;
     }
 
     /// Returns the number of successful commits.
@@ -162,10 +178,21 @@ impl MemoryEngine {
     }
 }
 
+impl State {
+    fn check_read(&self) -> Result<(), EngineError> {
+        match self.read_fault {
+            None => Ok(()),
+            Some(ReadFault::Error) => Err(EngineError::Read("injected read failure".to_owned())),
+            Some(ReadFault::Panic) => std::panic::resume_unwind(Box::new("injected panic")),
+        }
+    }
+}
+
 impl Engine for MemoryEngine {
     fn get(&self, space: Keyspace, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         check_read_key(key)?;
         let mut state = self.0.lock();
+        state.check_read()?;
         let value = state.spaces.of(space).get(key).cloned();
         state.read_bytes += value.as_ref().map_or(0, Bytes::len) as u64;
         Ok(value)
@@ -196,6 +223,7 @@ impl Engine for MemoryEngine {
     ) -> Result<Page, EngineError> {
         range.check()?;
         let mut state = self.0.lock();
+        state.check_read()?;
         let page = state.spaces.scan(space, range, items_max, bytes_max);
         let scanned = &mut state.scanned[space as usize];
         scanned.scans += 1;

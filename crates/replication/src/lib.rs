@@ -5,7 +5,7 @@
 //! data in [`storage`], and takes its time from [`clock`].
 //!
 //! [`ring_state`] holds the current ring, which assigns partitions to nodes. [`sync`] moves data to the assigned nodes, and repairs
-//! replicas. [`timing`] has the times on which safety depends.
+//! replicas. [`timing`] has the times on which safety depends. [`tasks`] runs the background tasks.
 
 pub mod clock;
 pub mod coordinator;
@@ -17,6 +17,7 @@ pub mod replica;
 pub mod ring_state;
 pub mod storage;
 pub mod sync;
+pub mod tasks;
 pub mod ticker;
 pub mod timing;
 pub mod tls;

@@ -29,7 +29,7 @@ use tokio::time::Instant;
 use tonic::Status;
 
 /// A due time for `schedule_scan` that is always in the past.
-pub(super) const DUE_IMMEDIATELY: u64 = 0;
+const DUE_IMMEDIATELY: u64 = 0;
 /// The typical size of a tombstone and its entry in the index.
 const TOMBSTONE_BYTES: u64 = 150;
 
@@ -87,6 +87,17 @@ pub struct Blockage {
     pub duration: Duration,
     /// When the disk will be full if the stored data keeps growing as it has since then. Infinite if the data has not grown.
     pub seconds_until_full: f64,
+}
+
+/// See [`Collector::rescan_on_drop`].
+pub(super) struct RescanOnDrop<'a>(&'a Collector);
+
+impl Drop for RescanOnDrop<'_> {
+    fn drop(&mut self) {
+        for slot in self.0.tracked.snapshot() {
+            self.0.replica.summary.counters.schedule_scan(slot.into(), DUE_IMMEDIATELY);
+        }
+    }
 }
 
 impl Collector {
@@ -274,6 +285,13 @@ impl Collector {
             first.is_some() && first == installed.me
         });
         OwnedSlots(owned.map(|(partition, _)| slots(partition, installed.view.count())).collect())
+    }
+
+    /// Returns a guard for a task that works off the queues. When the task stops, the guard makes each slot that may have queued work
+    /// (a `tracked` slot) due for a scan. These scans find the work again after a restart of the task, or of the node: a clean
+    /// shutdown saves the scan schedule, but not the queues.
+    pub(super) fn rescan_on_drop(&self) -> RescanOnDrop<'_> {
+        RescanOnDrop(self)
     }
 }
 

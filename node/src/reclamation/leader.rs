@@ -19,7 +19,6 @@ use dynamo::ring::Member;
 use futures::StreamExt;
 use futures::future::try_join_all;
 use futures::stream::FuturesUnordered;
-use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -61,9 +60,9 @@ pub(super) struct Leader {
     pub replica: Arc<Replica>,
     pub peers: Arc<Peers>,
     active_stages: Semaphore,
-    /// Queues delegations for `run_delegated`, which takes `receiver` when it starts.
+    /// Queues delegations for `run_delegated`, which locks `receiver` while it runs.
     sender: mpsc::Sender<Delegation>,
-    receiver: Mutex<Option<mpsc::Receiver<Delegation>>>,
+    receiver: tokio::sync::Mutex<mpsc::Receiver<Delegation>>,
 }
 
 /// Dead objects from an owner, and the channel for the reply: the positions of the objects that were not removed.
@@ -81,7 +80,7 @@ impl Leader {
             peers,
             active_stages: Semaphore::new(ACTIVE_STAGES_MAX),
             sender,
-            receiver: Mutex::new(Some(receiver)),
+            receiver: receiver.into(),
         }
     }
 
@@ -185,7 +184,7 @@ impl Leader {
     /// Leads attempts for delegated objects, forever. An attempt starts at least `delay_min` after its first delegation arrives, so
     /// that delegations from other owners can share it.
     pub async fn run_delegated(&self, delay_min: Duration) {
-        let Some(mut receiver) = self.receiver.lock().take() else { return };
+        let mut receiver = self.receiver.lock().await;
         let mut delay = delay_min;
         while let Some(first) = receiver.recv().await {
             tokio::time::sleep(delay).await;

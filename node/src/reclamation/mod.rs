@@ -44,7 +44,6 @@ pub use evict::Evictor;
 pub use expiry::DeadKey;
 pub use sweep::run_sweeps;
 
-use collector::DUE_IMMEDIATELY;
 use due_scanner::DueScanner;
 use remove::Remover;
 use std::sync::Arc;
@@ -52,7 +51,7 @@ use std::sync::Arc;
 impl Collector {
     /// Collects garbage until the future is dropped. The sweep loop is started separately, with [`run_sweeps`].
     pub async fn run(self: Arc<Self>) {
-        let _on_stop = RescanAfterRestart(&self);
+        let _on_stop = self.rescan_on_drop();
         tokio::join!(
             DueScanner::new(&self).run(),
             Remover::new(&self).run(),
@@ -71,18 +70,6 @@ impl Collector {
             if let Err(error) = self.replica.flushes.scan_marked_slots().await {
                 tracing::warn!(%error, "cannot scan for flushed keys");
             }
-        }
-    }
-}
-
-/// When the collector stops, makes each slot that may have queued work (a `tracked` slot) due for a scan. A clean shutdown saves the
-/// scan schedule but not the queues, so these scans find the work again after the restart.
-struct RescanAfterRestart<'a>(&'a Collector);
-
-impl Drop for RescanAfterRestart<'_> {
-    fn drop(&mut self) {
-        for slot in self.0.tracked.snapshot() {
-            self.0.replica.summary.counters.schedule_scan(slot.into(), DUE_IMMEDIATELY);
         }
     }
 }

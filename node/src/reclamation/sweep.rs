@@ -32,6 +32,7 @@ const FAILURE_BACKOFF: Duration = Duration::from_secs(1);
 
 /// Runs the collector's sweeps until `shutdown` is cancelled, and then waits for the transactions that it has started.
 pub async fn run_sweeps(store: Arc<dyn KeyValue>, collector: Arc<Collector>, shutdown: CancellationToken) {
+    let _on_stop = collector.rescan_on_drop();
     let sweeper = Sweeper {
         across_slots: CrossSlotExecutor::new(store.clone()),
         store,
@@ -69,6 +70,7 @@ struct Sweeper {
 
 impl Sweeper {
     async fn run_all(&self, queue: &SweepQueue, in_flight_max: usize) {
+        queue.forget_running();
         let mut running = FuturesUnordered::new();
         loop {
             tokio::select! {

@@ -174,6 +174,13 @@ impl SweepQueue {
         }
     }
 
+    /// Forgets the sweeps that were running when their task failed, so that they can be queued again.
+    pub(super) fn forget_running(&self) {
+        let state = &mut *self.state.lock();
+        state.pending = state.sweeps.iter().map(|(slot, sweep)| sweep.id(*slot)).collect();
+        state.bytes = state.sweeps.iter().map(|(_, sweep)| sweep.queued_bytes()).sum();
+    }
+
     pub(super) fn finish(&self, slot: u16, sweep: &Sweep) {
         let mut state = self.state.lock();
         state.pending.remove(&sweep.id(slot));

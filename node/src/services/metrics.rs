@@ -10,6 +10,7 @@ use annulus_replication::invariant;
 use annulus_replication::peers::Peers;
 use annulus_replication::replica::Replica;
 use annulus_replication::sync::{AntiEntropy, Puller};
+use annulus_replication::tasks::Tasks;
 use annulus_replication::transactions::Transactions;
 use dynamo::token::SLOTS;
 use prometheus_client::collector::Collector;
@@ -161,6 +162,15 @@ fn encode_invariant_failures(encoder: &mut DescriptorEncoder) -> Result<(), fmt:
     Ok(())
 }
 
+fn encode_task_restarts(encoder: &mut DescriptorEncoder, tasks: &Tasks) -> Result<(), fmt::Error> {
+    let help = "Restarts of a background task that has ended unexpectedly";
+    let mut family = encoder.encode_descriptor("annulus_task_restarts", help, None, MetricType::Counter)?;
+    for (task, restarts) in tasks.restarts() {
+        ConstCounter::new(restarts).encode(family.encode_family(&[("task", task)])?)?;
+    }
+    Ok(())
+}
+
 impl fmt::Debug for NodeMetrics {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str("NodeMetrics")
@@ -213,6 +223,7 @@ impl Collector for NodeMetrics {
         self.encode_databases(&mut encoder, &node.databases)?;
         self.encode_symptoms(&mut encoder)?;
         encode_invariant_failures(&mut encoder)?;
+        encode_task_restarts(&mut encoder, &self.peers.tasks)?;
         self.encode_times(&mut encoder)
     }
 }

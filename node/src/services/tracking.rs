@@ -64,6 +64,8 @@ impl Tracking {
     /// Reports the keys that change on this node, and subscribes to the changes of other nodes while it has tracking clients.
     pub(crate) async fn exchange_changes(self: Arc<Self>) {
         let broker = &self.broker;
+        // If this task has been restarted, its clients may have missed changes. `None` invalidates all keys.
+        broker.invalidate(None, None);
         let mut subscriptions = None;
         let mut interval = tokio::time::interval(REPORT_INTERVAL);
         interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -79,7 +81,6 @@ impl Tracking {
             }
             if is_tick {
                 if subscriptions.as_mut().is_some_and(|subscriptions| subscriptions.check_for_gap(&self)) {
-                    // `None` invalidates all keys.
                     broker.invalidate(None, None);
                 }
                 self.report_changes();

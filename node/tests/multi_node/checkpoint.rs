@@ -7,9 +7,10 @@ use super::virtual_time::{VirtualRing, command};
 use crate::counting::open_replica;
 use annulus_redis::database::Database;
 use annulus_replication::replica::Replica;
-use annulus_replication::storage::{Engine, Keyspace, MemoryEngine, Mutation, ScanRange, SummaryLog};
+use annulus_replication::storage::{Engine, Keyspace, MemoryEngine, Mutation, ReadFault, ScanRange, SummaryLog};
 use bytes::Bytes;
 use dynamo::anti_entropy::LEAVES;
+use dynamo::ring::Quorums;
 use dynamo::token::SLOTS;
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 use std::sync::Arc;
@@ -141,4 +142,22 @@ async fn the_log_is_folded_into_the_checkpoint() {
     assert_restored_exactly(&ring.engines[0], ring.now_ms()).await;
     ring.stop().await;
     assert_eq!(log_record_count(&ring.engines[0]), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_log_is_folded_although_the_first_read_of_the_checkpointer_has_failed() {
+    let mut ring = VirtualRing::with_quorums(1, PARTITIONS, Quorums { n: 1, r: 1, w: 1, sloppy: false });
+    // The node has opened its storage before the fault starts, and the checkpointer is waiting for its read.
+    ring.engines[0].set_read_time(Duration::from_secs(1));
+    ring.start_node(0);
+    sleep(Duration::from_millis(500)).await;
+    ring.engines[0].set_read_fault(Some(ReadFault::Error));
+    sleep(Duration::from_secs(1)).await;
+    ring.engines[0].set_read_fault(None);
+    ring.engines[0].set_read_time(Duration::ZERO);
+    let mut client = ring.client(0).await;
+    for _ in 0..10_000 {
+        command("SET key value").exec_async(&mut client).await.unwrap();
+    }
+    assert!(log_record_count(&ring.engines[0]) < 2000, "{}", log_record_count(&ring.engines[0]));
 }

@@ -90,6 +90,7 @@ mod snapshots;
 mod stall;
 mod streams;
 mod summaries;
+mod tasks;
 mod traffic;
 mod transfers;
 mod version_vectors;

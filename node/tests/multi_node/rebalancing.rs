@@ -3,7 +3,7 @@
 use super::cluster::{incarnation, with_value};
 use super::virtual_time::{START_MS, VirtualRing, query};
 use annulus_proto::v1::{InstallRingRequest, NodeStatus, SignedRing, StatusRequest};
-use annulus_replication::storage::Keyspace;
+use annulus_replication::storage::{Keyspace, ReadFault};
 use dynamo::moves::{self, DesiredMember, DesiredRing, Step};
 use dynamo::object::Object;
 use dynamo::ring::{Member, MemberState, Quorums, Ring, RingView, to_json};
@@ -187,4 +187,23 @@ async fn read_quorum_overlaps_the_writes_of_a_list_that_is_longer_than_the_new_n
         let value: Option<String> = query(&mut ring.client(gap[0]).await, &format!("GET {}", key(gap))).await;
         assert_eq!(value.as_deref(), Some("value"), "{gap:?}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn move_completes_after_the_copier_has_panicked() {
+    let mut ring = ring_of(3);
+    let object = with_value(&Object::default(), 1, START_MS - 1000, b"value");
+    for node in 0..3 {
+        (0..100).for_each(|key| ring.preload_on(node, &format!("key {key}"), &object));
+    }
+    ring.start().await;
+    for poll in 0..200 {
+        // The new node reads its local copy of each key that it copies.
+        ring.engines[3].set_read_fault((poll < 10).then_some(ReadFault::Panic));
+        if advance(&mut ring).await {
+            return assert!(poll >= 10 && !ring.engines[3].is_empty(Keyspace::Data));
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+    panic!("the move is stuck");
 }

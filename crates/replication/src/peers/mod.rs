@@ -46,6 +46,7 @@ use crate::net::{ChannelError, Connector};
 use crate::replica::{NodeId, Replica, ReplicaError};
 use crate::ring_state::RingState;
 use crate::storage::{EngineError, StorageError};
+use crate::tasks::Tasks;
 use crate::ticker::Ticker;
 use annulus_proto::v1::peer_client::PeerClient;
 use annulus_proto::v1::{Failure, SignedRing, Standing, failure, reply, request::Operation};
@@ -108,8 +109,8 @@ pub struct Peers {
     ranking: ArcSwap<Ranking>,
     /// Cancelled when this node starts to shut down.
     leaving: CancellationToken,
-    /// Cancelled to close the streams to all peers.
-    shutdown: CancellationToken,
+    /// Runs the streams to the peers. Stopping the tasks closes the streams.
+    pub tasks: Tasks,
 }
 
 /// The reason why a bulk call to a member failed.
@@ -167,7 +168,7 @@ impl Peers {
         connector: Connector,
         limits: Arc<Limits>,
         stalls: StallMeter,
-        shutdown: CancellationToken,
+        tasks: Tasks,
     ) -> Arc<Self> {
         let ticker = Ticker::new();
         Arc::new(Self {
@@ -194,7 +195,7 @@ impl Peers {
             has_traffic: AtomicBool::new(false),
             ranking: ArcSwap::default(),
             leaving: CancellationToken::new(),
-            shutdown,
+            tasks,
         })
     }
 
@@ -204,7 +205,7 @@ impl Peers {
         loop {
             self.update_peers();
             tokio::select! {
-                () = self.shutdown.cancelled() => return,
+                () = self.tasks.stop_token().cancelled() => return,
                 changed = epochs.changed() => if changed.is_err() { return },
             }
         }
@@ -347,9 +348,13 @@ impl Peers {
         for member in others.filter(|member| member.incarnation != self.ring.incarnation()) {
             peers.entry(member.incarnation).or_insert_with(|| {
                 let outstanding_bytes = self.outstanding_bytes.clone();
-                let closed = self.shutdown.child_token();
-                let peer = Peer::new(member, &self.limits, outstanding_bytes, closed);
-                tokio::spawn(client::run(peer.clone(), self.clone()));
+                let closed = self.tasks.stop_token().child_token();
+                let peer = Peer::new(member, &self.limits, outstanding_bytes, closed.clone());
+                let stream_peer = peer.clone();
+                let peers = self.clone();
+                self.tasks.spawn_graceful("peer-stream", &closed, move || {
+                    client::run(stream_peer.clone(), peers.clone())
+                });
                 peer
             });
         }

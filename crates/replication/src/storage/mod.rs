@@ -21,7 +21,8 @@ mod summary_log;
 pub use actor_ids::ActorIds;
 pub use annulus_engine::{
     DiskSpace, Engine, EngineError, FjallEngine, FjallOptions, INDEX_PREFIX, KEY_BYTES_MAX, Keyspace, LiveData,
-    LiveDataReport, MemoryEngine, MemoryKeyspaces, Mutation, Page, RangeSnapshot, ScanRange, ScanStats, now_ms,
+    LiveDataReport, MemoryEngine, MemoryKeyspaces, Mutation, Page, RangeSnapshot, ReadFault, ScanRange, ScanStats,
+    now_ms,
 };
 pub(crate) use committer::Submission;
 pub use committer::{CommitListener, Committer, Reservation, RollbackMark, Submitted};

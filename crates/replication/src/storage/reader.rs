@@ -6,6 +6,7 @@
 //! other threads, so that the read on the calling thread finds them in a cache.
 
 use super::latency::Latency;
+use crate::tasks::build_with_lasting_threads;
 use annulus_engine::{Engine, EngineError, Keyspace, Page, ScanRange};
 use annulus_store::histogram::Histogram;
 use bytes::Bytes;
@@ -91,7 +92,7 @@ impl Reader {
     /// The size of the pool for [`Work::Transaction`].
     pub(crate) const TRANSACTION_THREADS: usize = OTHER_THREADS_MAX;
 
-    /// Creates a reader that initially assumes cold caches. Its threads start on demand, and exit when idle.
+    /// Creates a reader that initially assumes cold caches. Each pool starts with one thread, and adds others on demand.
     ///
     /// # Errors
     /// Fails if a thread pool cannot be created.
@@ -99,8 +100,11 @@ impl Reader {
         let lookups = (object_cache_bytes >> 20).clamp(LOOKUP_THREADS_MIN, LOOKUP_THREADS_MAX);
         let long_programs = Self::long_program_threads();
         let threads_max = [lookups, OTHER_THREADS_MAX, OTHER_THREADS_MAX, long_programs, long_programs];
-        let pool =
-            |threads| Builder::new_current_thread().max_blocking_threads(threads).thread_name("reader").build();
+        let pool = |threads| {
+            build_with_lasting_threads(
+                Builder::new_current_thread().max_blocking_threads(threads).thread_name("reader"),
+            )
+        };
         let pools = engine.simulated_read_time().is_none().then(|| threads_max.into_iter().map(pool).collect());
         let pools = pools.transpose().map_err(|error: std::io::Error| EngineError::Read(error.to_string()))?;
         Ok(Self(Arc::new(Shared {

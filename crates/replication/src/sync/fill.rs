@@ -21,7 +21,7 @@ use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::task::JoinSet;
+use tokio::task::{JoinError, JoinSet};
 use tokio::time::Instant;
 
 /// Maximum number of partitions with the same sources that are pulled as a group.
@@ -168,6 +168,9 @@ impl PartitionCopier {
         Box::pin(async move {
             let mut epochs = self.puller.ring.watch();
             let mut groups = JoinSet::new();
+            // If this task has been restarted, the groups of its previous run were aborted.
+            self.state.lock().copying.clear();
+            self.state.lock().waiting_for.clear();
             loop {
                 let groups_max = if self.puller.replica.pacer.is_under_pressure() {
                     GROUPS_MAX_UNDER_PRESSURE
@@ -181,7 +184,11 @@ impl PartitionCopier {
                 }
                 tokio::select! {
                     changed = epochs.changed() => if changed.is_err() { return },
-                    Some(_) = groups.join_next() => {}
+                    Some(copied) = groups.join_next() => {
+                        if let Err(Ok(panic)) = copied.map_err(JoinError::try_into_panic) {
+                            std::panic::resume_unwind(panic);
+                        }
+                    }
                 }
             }
         })

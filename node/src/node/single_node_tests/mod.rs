@@ -28,6 +28,7 @@ use annulus_replication::peers::{Caller, Handled, RequestHandler};
 use annulus_replication::storage::{
     DiskSpace, Engine, EngineError, Keyspace, MemoryEngine, Mutation, Page, ScanRange,
 };
+use annulus_replication::tasks::Tasks;
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
 use dynamo::moves::{self, DesiredMember, DesiredRing};
@@ -41,7 +42,6 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
-use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -145,8 +145,7 @@ impl TestNode {
         };
         let identity =
             Identity { cluster: Uuid::nil(), incarnation: Uuid::from_u128(1), name: String::from("node-1") };
-        let stop = CancellationToken::new();
-        let mut parts = assemble(identity, limits, connector, resources, &stop).unwrap();
+        let mut parts = assemble(identity, limits, connector, resources, &Tasks::default()).unwrap();
         // Replace the executor of transactions with a stub, which treats the body of a transaction as a key to write.
         let NodeParts { limits, ring: ring_state, replica, peers, .. } = &parts;
         parts.coordinator = Coordinator::new(

@@ -106,9 +106,14 @@ impl Outboxes {
             self.ledger.debts.send_if_modified(|debts| debts.incur(member, &Gap::everything(), missed));
         }
         let outbox = Arc::new(Outbox { backlog: Mutex::new(Backlog::after(missed)), has_work: Notify::new() });
-        let sender =
-            Sender::new(outbox.clone(), self.ledger.clone(), uuid_bytes(self.ring.incarnation()), self.ring.run());
-        (outbox, AbortOnDropHandle::new(tokio::spawn(sender.run(self.peers.clone(), member))))
+        let ledger = self.ledger.clone();
+        let ring = self.ring.clone();
+        let peers = self.peers.clone();
+        let sender = self.peers.tasks.spawn("pubsub-sender", &outbox, move |outbox| {
+            Sender::new(outbox, ledger.clone(), uuid_bytes(ring.incarnation()), ring.run())
+                .run(peers.clone(), member)
+        });
+        (outbox, AbortOnDropHandle::new(sender))
     }
 
     /// Whether nodes of the current ring acknowledge a message only once another node knows of it.

@@ -34,19 +34,15 @@ pub(in crate::peers) async fn run(peer: Arc<Peer>, peers: Arc<Peers>) {
 }
 
 async fn maintain_stream(peer: &Arc<Peer>, peers: &Arc<Peers>) {
+    // The previous run of this task may have panicked.
+    if peer.has_stream() {
+        record_closed_stream(peer, peers, &Err(StreamError::Ended));
+    }
     let mut backoff = BACKOFF_MIN;
     loop {
         let result = run_stream(peer, peers).await;
         if peer.has_stream() {
-            let error = result.as_ref().err().map(ToString::to_string);
-            tracing::info!(peer = peer.name, error, "peer is unreachable");
-            *peer.connect_deadline.lock() = Instant::now() + RECONNECT_WAIT_MAX;
-            peer.has_stream.store(false, Ordering::Release);
-            peer.leaving.store(false, Ordering::Release);
-            peers.set_standing(peer, Standing { is_unfit: peer.is_unfit(), ..Standing::default() });
-            // A peer that shut down gracefully has replied to everything that it was sent, so the remaining requests were never sent.
-            let has_shut_down = matches!(result, Err(StreamError::ShutDown));
-            peer.fail_all(if has_shut_down { &PeerError::Down } else { &PeerError::Lost });
+            record_closed_stream(peer, peers, &result);
             backoff = BACKOFF_MIN;
         } else if let Err(error) = result.map_err(|error| error.to_string())
             && peer.connect_error.lock().replace(error.clone()).as_ref() != Some(&error)
@@ -57,6 +53,19 @@ async fn maintain_stream(peer: &Arc<Peer>, peers: &Arc<Peers>) {
         peer.probe.back_off(backoff.mul_f64(rand::random_range(0.5..1.0))).await;
         backoff = (backoff * 2).min(BACKOFF_MAX);
     }
+}
+
+/// Marks the peer as unreachable, and fails its requests.
+fn record_closed_stream(peer: &Peer, peers: &Peers, result: &Result<(), StreamError>) {
+    let error = result.as_ref().err().map(ToString::to_string);
+    tracing::info!(peer = peer.name, error, "peer is unreachable");
+    *peer.connect_deadline.lock() = Instant::now() + RECONNECT_WAIT_MAX;
+    peer.has_stream.store(false, Ordering::Release);
+    peer.leaving.store(false, Ordering::Release);
+    peers.set_standing(peer, Standing { is_unfit: peer.is_unfit(), ..Standing::default() });
+    // A peer that shut down gracefully has replied to everything that it was sent, so the remaining requests were never sent.
+    let has_shut_down = matches!(result, Err(StreamError::ShutDown));
+    peer.fail_all(if has_shut_down { &PeerError::Down } else { &PeerError::Lost });
 }
 
 /// The reason why a stream ended.

@@ -16,11 +16,14 @@ const LOG_BYTES_MAX: u64 = 8 << 20;
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Folds the summary log into the checkpoint whenever the log is large, or all keys of a `FLUSHDB` have been removed from the
-/// disk. Returns only if the log is disabled. `reserve_bytes` is the size of the disk's reserve.
-pub async fn run_checkpointer(replica: Arc<Replica>, reserve_bytes: u64) {
+/// disk. Succeeds only if the log is disabled. `reserve_bytes` is the size of the disk's reserve.
+///
+/// # Errors
+/// Fails if the checkpoint's header cannot be read at the start.
+pub async fn run_checkpointer(replica: Arc<Replica>, reserve_bytes: u64) -> Result<(), EngineError> {
     let log = replica.committer().summary_log();
-    let header = replica.reader().run(Work::Scan, |engine| Header::load(engine).ok().flatten()).await;
-    let Some(mut last_fold) = header else { return };
+    let header = replica.reader().run(Work::Scan, Header::load).await?;
+    let Some(mut last_fold) = header else { return Ok(()) };
     let mut bytes_at_last_fold = 0;
     // Fold even if the disk is too full for new data: deletions keep growing the log, and folding frees more space than it uses.
     let has_space = || {
@@ -29,7 +32,7 @@ pub async fn run_checkpointer(replica: Arc<Replica>, reserve_bytes: u64) {
     };
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
-        let Some(end) = log.next_number() else { return };
+        let Some(end) = log.next_number() else { return Ok(()) };
         let bytes = log.bytes();
         let time = |times: &[u64], database: usize| times.get(database).copied().unwrap_or(0);
         let is_newer =

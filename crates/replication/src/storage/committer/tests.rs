@@ -362,3 +362,13 @@ async fn deferred_write_shares_the_next_commit_or_commits_after_a_delay() {
     defer("c").await.await.unwrap();
     assert_eq!(*engine.group_sizes.lock(), [2, 1]);
 }
+
+/// A node exits when its committer is broken. Otherwise it would stay up, and fail all writes.
+#[tokio::test]
+async fn committer_that_has_panicked_is_broken() {
+    let engine = Arc::new(MemoryEngine::new());
+    let committer = Committer::start(engine, &Limits::default(), |_, _| panic!("deliberately")).unwrap();
+    drop(submit(&committer, put("a", "1")).await);
+    committer.close().await;
+    assert!(committer.is_broken());
+}

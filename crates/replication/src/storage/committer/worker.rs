@@ -162,6 +162,10 @@ struct Reported {
 impl<F> Drop for Worker<F> {
     /// Fails the remaining groups, so that no task waits forever, however the worker exits.
     fn drop(&mut self) {
+        // A new worker could not tell which changes are durable, so the node must restart.
+        if std::thread::panicking() {
+            self.shared.mark_broken(&StorageError::Fatal("the committer panicked".to_owned()));
+        }
         self.shared.mark_all_rolled_back();
         let remaining = {
             let mut queue = self.shared.queue.lock();
