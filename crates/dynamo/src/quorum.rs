@@ -131,6 +131,11 @@ impl WriteQuorum {
         self.progress()
     }
 
+    /// Stops counting the hints that have been stored for a member.
+    pub fn discard_hints(&mut self, member: MemberIndex) {
+        self.hinted.retain(|(target, _)| *target != member);
+    }
+
     /// Records that `member` has granted a read lease to `lease_holder`. The member's copy then counts only once the holder has the
     /// write too. If it counted earlier, the holder could keep serving the old value after the write is acknowledged. Pass `None` if
     /// the holder is not a replica.
@@ -197,12 +202,6 @@ impl WriteQuorum {
         let mut members = self.members();
         members.retain(|member| !self.stored.contains(member));
         members
-    }
-
-    /// Returns whether the quorum is sloppy, so that a hint on a fallback can replace a member's copy.
-    #[must_use]
-    pub fn counts_hints(&self) -> bool {
-        self.sloppy
     }
 
     /// Returns whether the write can succeed only with hints, because too many members of some list have failed.

@@ -179,6 +179,9 @@ impl WriteMachine {
                 self.record_failure(member, reason, surroundings);
             }
             Event::Refused { member, refusal } => {
+                if refusal.is_disk_full {
+                    self.tally.discard_hints(member);
+                }
                 let reason = refusal.reason.clone();
                 self.failures.refusals.push((member, refusal));
                 self.record_failure(member, reason, surroundings);
@@ -201,9 +204,7 @@ impl WriteMachine {
                 self.queue(Action::WaitForRing(epoch));
             }
             Event::RingInstalled(ring) => self.follow_ring(ring, surroundings),
-            Event::HintStored(Hint { target, fallback, .. }) => {
-                self.tally.add_result(target, quorum::Outcome::StoredByFallback(fallback));
-            }
+            Event::HintStored(hint) => self.record_hint(hint),
             Event::HintRefused(hint) | Event::HintUnanswered(hint) => self.record_failed_hint(hint, surroundings),
             Event::HintNotSent(hint) => self.request_another_hint(hint.target, surroundings),
             Event::LeasesRevoked(member) => self.tally.ignore_lease_holders(member),
@@ -360,6 +361,21 @@ impl WriteMachine {
         }
         self.start(surroundings);
     }
+}
+
+/// Returns the members with full disks, if they leave too few others in a preference list for the quorum of a write. Otherwise returns
+/// no members. Such a write should be refused before it is stored anywhere. `copies` replaces the ring's w.
+pub fn blocking_full_members(
+    view: &RingView,
+    token: Token,
+    copies: Option<u8>,
+    is_full: impl Fn(MemberIndex) -> bool,
+) -> Members {
+    let blocking = |(list, w): (&[MemberIndex], usize)| {
+        let full: Members = list.iter().copied().filter(|&member| is_full(member)).collect();
+        (list.len() - full.len() < w.min(list.len())).then_some(full)
+    };
+    lists(view, token, copies).into_iter().find_map(blocking).unwrap_or_default()
 }
 
 fn placement(view: &RingView, token: Token) -> &Placement {

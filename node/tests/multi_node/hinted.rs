@@ -60,18 +60,22 @@ async fn hints_are_rarely_rescanned_and_are_delivered_when_the_node_returns() {
     cluster.stop().await;
 }
 
-/// Starts five nodes with a disk reserve of 8,000 bytes, and writes a key. The key's first `full` replicas have
-/// only `bytes_free` of free space, and refuse the write. Returns the ring and the key's replicas.
+/// Starts five nodes with a disk reserve of 8,000 bytes, and writes a key while its first `full` replicas are down. They return
+/// with only `bytes_free` of free space, and refuse their hints. Returns the ring and the key's replicas.
 async fn write_to_full_replicas(full: usize, bytes_free: u64) -> (VirtualRing, [usize; 3]) {
     let mut ring = VirtualRing::with_size(5, 16);
     ring.limits.disk_reserve_bytes = 8000;
     (0..5).for_each(|node| set_free(&ring, node, 1 << 20));
     ring.start().await;
     let replicas = ring.replicas("key");
-    replicas[..full].iter().for_each(|&node| set_free(&ring, node, bytes_free));
+    for &node in &replicas[..full] {
+        ring.stop_node(node).await;
+        set_free(&ring, node, bytes_free);
+    }
     query::<()>(&mut ring.client(replicas[2]).await, "SET key value").await;
     tokio::time::sleep(Duration::from_millis(20)).await;
     assert_eq!(ring.engines.iter().map(|engine| engine.len(Keyspace::Hints)).sum::<usize>(), full);
+    replicas[..full].iter().for_each(|&node| ring.start_node(node));
     (ring, replicas)
 }
 
@@ -102,8 +106,7 @@ async fn hint_that_a_quorum_needs_remains_until_it_fits_into_a_reserve() {
 
 #[tokio::test(start_paused = true)]
 async fn write_that_fails_on_full_disks_stays_out_of_their_reserves() {
-    // Either there is no fallback, or its hints do not count.
-    for (nodes, sloppy) in [(3, true), (5, false)] {
+    for (nodes, sloppy) in [(3, true), (5, true), (5, false)] {
         let mut ring = VirtualRing::with_quorums(nodes, 16, Quorums { n: 3, r: 2, w: 2, sloppy });
         ring.limits.disk_reserve_bytes = 8000;
         (0..nodes).for_each(|node| set_free(&ring, node, 1 << 20));

@@ -45,6 +45,7 @@ mod events;
 mod evicting;
 mod exactly_once;
 mod flushed;
+mod full_replicas;
 mod garbage_collection;
 mod grouped_reads;
 mod grouped_writes;

@@ -19,10 +19,8 @@ impl WriteMachine {
     /// Asks the next reachable fallback to store a hint for a member. If no fallback is left, this node keeps a
     /// hint that does not count toward the quorum.
     ///
-    /// If the member has reported a full disk, a hint is stored only if it can count toward the quorum. The reason
-    /// is that delivering a hint may use up the space that a full disk holds in reserve, because the delivery does
-    /// not know whether the write was acknowledged. Without a hint, anti-entropy updates the member once it has
-    /// space.
+    /// A member with a full disk gets no hint. It still answers reads, so a read quorum would not ask the fallback, and would miss the
+    /// write. Anti-entropy updates the member once it has space.
     pub(super) fn request_hint(&mut self, target: MemberIndex, surroundings: &impl Surroundings) {
         if self.hints.targets.contains(&target) || self.tally.has(target) {
             return;
@@ -30,17 +28,25 @@ impl WriteMachine {
         self.hints.targets.push(target);
         // From now on, fallbacks may substitute for the member, even if the first fallback does not respond.
         self.tally.add_result(target, Outcome::Failed);
-        let is_full =
-            self.failures.refusals.iter().any(|(member, refusal)| *member == target && refusal.is_disk_full);
         let has_left_ring = self.ring.view.member(target).is_none();
-        if has_left_ring || (is_full && !self.tally.counts_hints()) {
+        if has_left_ring || self.is_full(target) {
             return;
         }
         match self.next_fallback(surroundings) {
             Some(fallback) => self.store_hint(target, fallback),
-            None if is_full => {}
             None => self.queue(Action::KeepHint(target)),
         }
+    }
+
+    /// Counts a stored hint, unless its member has reported a full disk since the hint was requested.
+    pub(super) fn record_hint(&mut self, Hint { target, fallback, .. }: Hint) {
+        if !self.is_full(target) {
+            self.tally.add_result(target, Outcome::StoredByFallback(fallback));
+        }
+    }
+
+    fn is_full(&self, member: MemberIndex) -> bool {
+        self.failures.refusals.iter().any(|(refusing, refusal)| *refusing == member && refusal.is_disk_full)
     }
 
     pub(super) fn request_another_hint(&mut self, target: MemberIndex, surroundings: &impl Surroundings) {
@@ -65,7 +71,10 @@ impl WriteMachine {
             return;
         }
         for Hint { target, fallback, .. } in std::mem::take(&mut self.hints.skipped) {
-            if self.ring.view.member(target).is_some() && self.is_reachable(fallback, surroundings) {
+            if self.ring.view.member(target).is_some()
+                && !self.is_full(target)
+                && self.is_reachable(fallback, surroundings)
+            {
                 self.store_hint(target, fallback);
             } else {
                 self.request_another_hint(target, surroundings);

@@ -31,6 +31,8 @@ struct World {
     leases: BTreeMap<MemberIndex, Lease>,
     /// The members whose storage has refused the write.
     refused: BTreeSet<MemberIndex>,
+    /// Those of them whose disks are full. They still answer reads.
+    full: BTreeSet<MemberIndex>,
     /// Whether any node has stored the write, even if the node has not reported that it did.
     is_stored_anywhere: bool,
     /// Whether any request to a member has failed or been overtaken by the timeout.
@@ -135,7 +137,7 @@ impl History {
     /// Checks that the write may be acknowledged while these members are confirmed to be `down`.
     fn acknowledge(&mut self, down: &BTreeSet<MemberIndex>) {
         self.is_acknowledged = true;
-        let World { copies, hints, leases, .. } = &self.world;
+        let World { copies, hints, leases, full, .. } = &self.world;
         let lacks_write =
             |lease: &Lease| !copies.contains(&lease.holder) && self.coordinator != Some(lease.holder);
         let serves_old_value = |member: MemberIndex| {
@@ -158,6 +160,7 @@ impl History {
             let is_usable = |hint: &&Hint| {
                 list.contains(&hint.target)
                     && !copies.contains(&hint.target)
+                    && !full.contains(&hint.target)
                     && !list.contains(&hint.fallback)
                     && !serves_old_value(hint.target)
             };
@@ -237,7 +240,9 @@ impl History {
             9 => Event::RingChanged { member, epoch: self.ring.view.epoch() + 1 },
             _ => {
                 self.world.refused.insert(member);
-                Event::Refused { member, refusal: Refusal { reason, is_disk_full: !self.dice.one_in(4) } }
+                let is_disk_full = !self.dice.one_in(4);
+                self.world.full.extend(is_disk_full.then_some(member));
+                Event::Refused { member, refusal: Refusal { reason, is_disk_full } }
             }
         }
     }

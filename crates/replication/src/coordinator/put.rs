@@ -21,6 +21,7 @@ use bytes::Bytes;
 use dynamo::hlc::Hlc;
 use dynamo::object::{Context, Payload};
 use dynamo::preference::MemberIndex;
+use dynamo::replicate::blocking_full_members;
 use dynamo::ring::DATA_LEVEL_EXACT_DELETE;
 use dynamo::timestamping::TimestampMode;
 use dynamo::token::Token;
@@ -190,6 +191,7 @@ impl<'a> WriteAttempt<'a> {
         on_claim: OnClaim,
     ) -> Result<Option<StoredWrite<'a>>, AttemptError> {
         let Self { coordinator, installed, key, token, write, .. } = *self;
+        self.refuse_if_replicas_are_full()?;
         let placement_epoch = installed.view.placement_epoch(token);
         let replica = &coordinator.quorum.replica;
         replica.data.prefetch([key]).await;
@@ -231,6 +233,23 @@ impl<'a> WriteAttempt<'a> {
         };
         local.not_stored();
         error.map_or(Ok(None), Err)
+    }
+
+    /// Fails if so many replicas have reported full disks that the write cannot get its quorum. If this node stored the write anyway,
+    /// its outcome would be unknown, and only some reads would return it. A full disk still accepts deletions.
+    fn refuse_if_replicas_are_full(&self) -> Result<(), RequestError> {
+        let Self { coordinator, installed, token, write, options, .. } = *self;
+        let peers = &coordinator.quorum.peers;
+        if !peers.has_full_peers() || write.payload == Payload::Tombstone {
+            return Ok(());
+        }
+        let is_full = |member| peers.by_index(member).is_some_and(|peer| peer.is_disk_full());
+        let full = blocking_full_members(&installed.view, token, options.write, is_full);
+        if full.is_empty() {
+            return Ok(());
+        }
+        let names = Vec::from_iter(full.into_iter().map(|member| installed.name(member))).join(", ");
+        Err(RequestError::DiskFull(format!("disk full on {names}; writes resume when space is freed")))
     }
 
     fn replication(

@@ -106,6 +106,7 @@ pub struct Peers {
     saturated_samples: AtomicU32,
     /// Whether this node has sent or received a request in the current interval of the monitor.
     has_traffic: AtomicBool,
+    has_full_peers: AtomicBool,
     ranking: ArcSwap<Ranking>,
     /// Cancelled when this node starts to shut down.
     leaving: CancellationToken,
@@ -193,6 +194,7 @@ impl Peers {
             round_trips: Histogram::default(),
             saturated_samples: AtomicU32::new(0),
             has_traffic: AtomicBool::new(false),
+            has_full_peers: AtomicBool::new(false),
             ranking: ArcSwap::default(),
             leaving: CancellationToken::new(),
             tasks,

@@ -9,6 +9,7 @@ use dynamo::ranking::{Marks, Ranking, Standing};
 use dynamo::ring::Member;
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 /// How long a peer still counts as unfit after its stream has closed. A node that stalls may lose its streams repeatedly.
@@ -72,6 +73,11 @@ impl Peers {
         order
     }
 
+    /// Whether any peer has reported a full disk. This is cheap enough for every write.
+    pub(crate) fn has_full_peers(&self) -> bool {
+        self.has_full_peers.load(Relaxed)
+    }
+
     /// Whether this node reports that it cannot connect to some member.
     pub(crate) fn reports_unlinked_peers(&self) -> bool {
         !self.own_standing.borrow().unlinked.is_empty()
@@ -109,6 +115,7 @@ impl Peers {
                 peers.iter().for_each(|peer| peer.send_ping());
             }
             *own = current;
+            self.has_full_peers.store(peers.iter().any(|peer| peer.standing.lock().is_disk_full), Relaxed);
             let ranking = self.rank(own, &peers);
             if ranking != **self.ranking.load() {
                 self.ranking.store(Arc::new(ranking));
@@ -129,6 +136,7 @@ impl Peers {
             // A slow read may block a runtime thread.
             is_slow_to_reply: matches!(unfit, Some(Cause::Cpu | Cause::Network | Cause::Reads)),
             is_storage_down,
+            is_disk_full: !self.replica.committer().has_disk_space(),
             unlinked: unlinked.map(|peer| peer.index.0.into()).collect(),
             marks: marks_to_message(&self.own_marks.lock()),
         }
@@ -171,6 +179,11 @@ impl Peer {
     #[must_use]
     pub fn can_store(&self) -> bool {
         self.is_up() && !self.standing.lock().is_storage_down
+    }
+
+    /// Whether the peer is up, and has reported that its disk refuses new data.
+    pub(crate) fn is_disk_full(&self) -> bool {
+        self.standing.lock().is_disk_full && self.is_up()
     }
 
     /// Whether the peer can be expected to answer a request quickly, if that needs no disk.

@@ -136,7 +136,7 @@ impl Replication {
             return Ok(());
         }
         // Boxed to keep the future small for writes without hints.
-        timeout_at(deadline, Box::pin(self.confirm_outage())).await.map_err(timed_out)
+        timeout_at(deadline, Box::pin(self.confirm_outage())).await.map_err(timed_out)?
     }
 
     /// Returns the latest timestamp of the key that a replica has reported as possibly
@@ -175,8 +175,9 @@ impl Replication {
     }
 
     /// Waits until it is safe to acknowledge a write whose quorum includes hints: either the replicas that lack the object are
-    /// confirmed to be down, or enough replicas have stored it after a resend.
-    async fn confirm_outage(self: &Arc<Self>) {
+    /// confirmed to be down, or enough replicas have stored it after a resend. Fails if the write loses its quorum, because a
+    /// replica with a hint reports a full disk.
+    async fn confirm_outage(self: &Arc<Self>) -> Result<(), RequestError> {
         let peers = &self.quorum.peers;
         let if_down = |member: MemberIndex| async move {
             (peers.check_outage(&peers.by_index(member)?).await == Outage::Confirmed).then_some(member)
@@ -187,7 +188,10 @@ impl Replication {
             {
                 let mut machine = self.machine.lock();
                 if machine.on_outages_checked(&missing, down, &**self) {
-                    return;
+                    return Ok(());
+                }
+                if machine.outcome() == Outcome::Failed {
+                    return Err(describe_failure(&machine));
                 }
                 self.perform_actions(&mut machine);
             }
