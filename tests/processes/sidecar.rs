@@ -3,6 +3,7 @@
 //! The sidecar is a proxy. It accepts connections without a password or TLS, and forwards each to a node over an authenticated TLS
 //! connection. `Ring` runs the nodes as local processes.
 
+mod long_commands;
 mod moves;
 mod outages;
 mod routing;

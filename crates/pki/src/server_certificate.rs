@@ -16,7 +16,8 @@ use webpki::{EndEntityCert, KeyUsage};
 const HTTP_2: &[u8] = b"h2";
 /// The supported ALPN protocols. gRPC libraries require HTTP/2 to be negotiated. Sidecars request `SIDECAR_PROTOCOL`, and other
 /// Redis clients request no protocol.
-const PROTOCOLS: [&[u8]; 4] = [SIDECAR_PROTOCOL_3, SIDECAR_PROTOCOL_2, SIDECAR_PROTOCOL, HTTP_2];
+const PROTOCOLS: [&[u8]; 5] =
+    [SIDECAR_PROTOCOL_4, SIDECAR_PROTOCOL_3, SIDECAR_PROTOCOL_2, SIDECAR_PROTOCOL, HTTP_2];
 // The file names match the keys of a Kubernetes TLS Secret.
 const CERTIFICATE_FILE: &str = "tls.crt";
 const KEY_FILE: &str = "tls.key";
@@ -43,6 +44,8 @@ pub const SIDECAR_PROTOCOL: &[u8] = b"annulus";
 pub const SIDECAR_PROTOCOL_2: &[u8] = b"annulus-2";
 /// A sidecar offers this protocol too if it can move a subscriber that has very many subscriptions, or has changed its settings.
 pub const SIDECAR_PROTOCOL_3: &[u8] = b"annulus-3";
+/// A sidecar offers this protocol too if it expects heartbeats during long commands.
+pub const SIDECAR_PROTOCOL_4: &[u8] = b"annulus-4";
 /// A sidecar also offers this protocol if it prefers trying another node to using a sick one. No node ever selects
 /// this protocol. A sick node refuses a handshake that offers it, with the alert `no_application_protocol`.
 pub const HEALTHY_NODE_PROTOCOL: &[u8] = b"annulus-healthy";

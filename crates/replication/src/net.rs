@@ -1,6 +1,6 @@
 //! Byte streams, listeners and connectors. They abstract the network, so that a whole node can also run over simulated sockets.
 
-use annulus_pki::{Role, SIDECAR_PROTOCOL, SIDECAR_PROTOCOL_2, SIDECAR_PROTOCOL_3};
+use annulus_pki::{Role, SIDECAR_PROTOCOL, SIDECAR_PROTOCOL_2, SIDECAR_PROTOCOL_3, SIDECAR_PROTOCOL_4};
 use annulus_store::Endpoints;
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -50,6 +50,7 @@ impl<T: Io> Io for tokio_rustls::server::TlsStream<T> {
             Some(SIDECAR_PROTOCOL) => 1,
             Some(SIDECAR_PROTOCOL_2) => 2,
             Some(SIDECAR_PROTOCOL_3) => 3,
+            Some(SIDECAR_PROTOCOL_4) => 4,
             _ => 0,
         }
     }

@@ -9,6 +9,7 @@ use super::lifetime::Lifetime;
 use super::pool::{ConnectionPool, NodeConnection};
 use super::router::{Router, Writer};
 use super::session::{Disconnect, Read, Recovery, RoutingSettings, Session};
+use annulus_redis::protocol::HEARTBEAT;
 use parking_lot::Mutex;
 use std::io;
 use std::sync::Arc;
@@ -204,7 +205,8 @@ async fn execute_write(mut writer: Writer, application: &mut TcpStream, session:
         result = exchange => if result.is_ok() { Disconnect::Graceful } else { Disconnect::Abrupt },
         () = wait_until_unresponsive(session) => Disconnect::Abrupt,
     };
-    let lacks_quorum = buffer.starts_with(b"-CLUSTERDOWN") || buffer.starts_with(b"-UNCERTAIN");
+    let reply = &buffer[buffer.iter().take_while(|&&byte| byte == HEARTBEAT).count()..];
+    let lacks_quorum = reply.starts_with(b"-CLUSTERDOWN") || reply.starts_with(b"-UNCERTAIN");
     if disconnect == Disconnect::Abrupt || lacks_quorum {
         writer.fail();
     } else if session.lock().is_idle() {
@@ -392,10 +394,10 @@ async fn forward_replies(
 }
 
 async fn forward(replies: &[u8], application: &mut tcp::WriteHalf<'_>, session: &Mutex<Session>) {
-    let bytes_to_forward = session.lock().record_replies(replies, Instant::now());
+    let replies = session.lock().record_replies(replies, Instant::now());
     // If the application has disconnected, discard the replies. Its remaining requests must still reach the node, and
     // `forward_requests` finds the end of them.
-    let _ = application.write_all(&replies[..bytes_to_forward]).await;
+    let _ = application.write_all(&replies).await;
     session.lock().record_forwarded(Instant::now());
 }
 

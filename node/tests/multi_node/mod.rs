@@ -50,6 +50,7 @@ mod garbage_collection;
 mod grouped_reads;
 mod grouped_writes;
 mod guarantees;
+mod heartbeats;
 mod hinted;
 mod hot_keys;
 mod joining;

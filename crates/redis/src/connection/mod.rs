@@ -15,6 +15,7 @@
 pub(crate) mod client_timeout;
 mod execute;
 mod handover;
+mod heartbeat;
 mod input;
 mod memory;
 mod messages;
@@ -36,6 +37,7 @@ use crate::state::server::Server;
 use crate::state::session::Session;
 use client_timeout::{ClientTimeout, Stall};
 use handover::SettingOutcome;
+use heartbeat::Heartbeats;
 use input::{Input, InputState};
 use memory::Budget;
 use order::KeyScheduler;
@@ -81,6 +83,7 @@ struct Connection<'a, IO> {
     /// The outcomes of the requests that have tried to change a setting since the first subscription command. The
     /// handover reports them to the sidecar.
     setting_outcomes: Vec<SettingOutcome>,
+    heartbeats: Heartbeats,
 }
 
 /// Serves one connection until the client or the server closes it and all replies are written.
@@ -108,11 +111,15 @@ pub(crate) async fn serve<IO: ClientIo>(io: &mut IO, server: &Server, client: &A
         read_ahead_timeout: ClientTimeout::new(READ_AHEAD_AFTER, any_progress_bytes),
         handover: None,
         setting_outcomes: Vec::new(),
+        heartbeats: Heartbeats::default(),
     };
     let mut failure = None;
     loop {
         let ended = std::future::poll_fn(|cx| match connection.poll(cx) {
-            Poll::Pending => connection.poll_stalled(cx),
+            Poll::Pending => {
+                connection.poll_heartbeat(cx);
+                connection.poll_stalled(cx)
+            }
             ended => ended,
         });
         let Err(error) = ended.await else { return failure.map_or(Ok(()), Err) };
@@ -257,6 +264,7 @@ impl<IO: ClientIo> Connection<'_, IO> {
             if self.skip_without_client(&command) {
                 continue;
             }
+            self.start_heartbeats(&command);
             if !self.has_memory_for_reply(&command) || !self.scheduler.can_admit(&command) {
                 self.deferred_command = Some(command);
                 return;

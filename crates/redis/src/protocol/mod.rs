@@ -14,6 +14,9 @@ pub use request::{encode_request, write_request};
 /// The reply tells the sidecar not to fail over to another node.
 pub const KILLED: &[u8] = b"-KILLED\r\n";
 
+/// The byte that a node sends to a sidecar of version 4, between two replies, to show that it is still executing a long command.
+pub const HEARTBEAT: u8 = b'?';
+
 /// The first byte of a *handover*. A node that shuts down may send a handover as its last output to a subscriber
 /// that is connected through a sidecar.
 ///

@@ -44,7 +44,7 @@ pub(super) fn is_repeatable(spec: &Spec, request: &[u8]) -> bool {
     }
 }
 
-/// Whether nodes answer a command within seconds, regardless of the data.
+/// Whether a working node answers a command within seconds, or else sends heartbeats.
 pub(super) fn is_fast(spec: &Spec) -> bool {
     !spec.is_blocking() && spec.access != Access::All && !matches!(spec.group, "scripting" | "transactions")
 }

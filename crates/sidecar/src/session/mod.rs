@@ -20,9 +20,10 @@ pub use replay_buffer::ReplayBudget;
 pub use routing::{Read, RoutingSettings};
 
 use annulus_redis::Id;
-use annulus_redis::protocol::HANDOVER;
+use annulus_redis::protocol::{HANDOVER, HEARTBEAT};
 use classify::{Effect, classify, is_fast, is_repeatable};
 use replay_buffer::ReplayBuffer;
+use std::borrow::Cow;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -37,7 +38,8 @@ const EARLIER_TRANSACTIONS_MAX: usize = 1024;
 const HEAD_BYTES: usize = 128;
 /// How long a node may be unresponsive before the proxy fails over, if the unanswered requests can be replayed.
 const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a node may be unresponsive if the requests cannot be replayed. A working node sends a reply or an error sooner.
+/// How long a node may be unresponsive if the requests cannot be replayed. A working node sends a reply, an error or a
+/// heartbeat sooner.
 const NO_REPLAY_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A client connection, as seen by a proxy between the client and a node.
@@ -251,12 +253,36 @@ impl Session {
         self.transaction = Some((previous.map_or(number, |(start, _)| start), None));
     }
 
-    /// Processes bytes that the node sends. Returns how many of them the caller must now forward to the client.
-    pub fn record_replies(&mut self, bytes: &[u8], now: Instant) -> usize {
+    /// Processes bytes that the node sends. Returns those that the caller must now forward to the client.
+    pub fn record_replies<'a>(&mut self, mut bytes: &'a [u8], now: Instant) -> Cow<'a, [u8]> {
         self.last_activity = now;
         self.is_forwarding = true;
+        let mut forwarded = Cow::<[u8]>::default();
+        loop {
+            let (replies, rest) = bytes.split_at(self.scan_replies(bytes, now));
+            if forwarded.is_empty() {
+                forwarded = Cow::Borrowed(replies);
+            } else {
+                forwarded.to_mut().extend_from_slice(replies);
+            }
+            match rest.split_first() {
+                Some((&HEARTBEAT, after)) if self.is_between_replies() => bytes = after,
+                _ => return forwarded,
+            }
+        }
+    }
+
+    fn is_between_replies(&self) -> bool {
+        self.handover.is_none() && !self.replies.is_incomplete()
+    }
+
+    /// Processes replies up to the first heartbeat, or other output that is meant for the sidecar. Returns their size.
+    fn scan_replies(&mut self, bytes: &[u8], now: Instant) -> usize {
         let mut scanned = 0;
         while scanned < bytes.len() {
+            if bytes[scanned] == HEARTBEAT && self.is_between_replies() {
+                return scanned;
+            }
             // Even a pinned connection may get a handover, because the node does not know all reasons for pinning.
             // The handover is then discarded.
             if self.handover.is_some() || (bytes[scanned] == HANDOVER && !self.replies.is_incomplete()) {

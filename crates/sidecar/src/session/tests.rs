@@ -25,8 +25,7 @@ impl Session {
     }
 
     fn node_sends(&mut self, bytes: &[u8]) {
-        let bytes_to_forward = self.record_replies(bytes, self.last_activity);
-        assert_eq!(bytes_to_forward, bytes.len());
+        assert_eq!(self.record_replies(bytes, self.last_activity), bytes);
         self.record_forwarded(self.last_activity);
     }
 
@@ -184,7 +183,7 @@ const CONFIRMATION: &str = "*3\r\n$9\r\nsubscribe\r\n$1\r\na\r\n:1\r\n";
 /// Passes a handover to a session in small parts, none of which may reach the client.
 fn hand_over(session: &mut Session, handover: &str) {
     for part in handover.as_bytes().chunks(3) {
-        assert_eq!(session.record_replies(part, session.last_activity), 0);
+        assert_eq!(session.record_replies(part, session.last_activity).len(), 0);
     }
     session.record_move();
 }
@@ -322,6 +321,24 @@ fn unresponsive_node_times_out_sooner_if_requests_can_be_replayed() {
 }
 
 #[test]
+fn heartbeats_postpone_the_failover_and_are_not_forwarded() {
+    let replies = b"??$2\r\n??\r\n?+?\r\n?";
+    for chunk_bytes in 1..=replies.len() {
+        let mut session = session_after(&["GET a", "TYPE a", "SMEMBERS a"], "");
+        let mut now = session.last_activity;
+        let mut forwarded = Vec::new();
+        for chunk in replies.chunks(chunk_bytes) {
+            now += Duration::from_secs(1);
+            forwarded.extend_from_slice(&session.record_replies(chunk, now));
+            session.record_forwarded(now);
+        }
+        assert_eq!(forwarded, b"$2\r\n??\r\n+?\r\n");
+        assert_eq!(session.unresponsive_at(now), Some(now + UNRESPONSIVE_TIMEOUT));
+        assert_eq!(session.unanswered_requests(now), request("SMEMBERS a").into_bytes());
+    }
+}
+
+#[test]
 fn blocked_client_waits_only_its_remaining_time_after_failover() {
     let mut session = session_after(&["GET a", "BLPOP a 20", "GET b"], "_\r\n");
     let later = session.last_activity + Duration::from_secs(5);
@@ -336,8 +353,7 @@ fn blocked_client_waits_only_its_remaining_time_after_failover() {
 fn killed_error_is_not_forwarded_and_prevents_failover() {
     for requests in [&["GET a"][..], &["GET a", "BLPOP a 0"]] {
         let mut session = session_after(requests, "");
-        let bytes_to_forward = session.record_replies(b"_\r\n-KILLED\r\n", session.last_activity);
-        assert_eq!(bytes_to_forward, 3);
+        assert_eq!(*session.record_replies(b"_\r\n-KILLED\r\n", session.last_activity), *b"_\r\n");
         assert_eq!(session.on_disconnect(Disconnect::Graceful), Recovery::Close);
     }
 }
