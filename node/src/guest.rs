@@ -231,7 +231,7 @@ impl Cluster for Guest {
     async fn flush_times(&self) -> Vec<u64> {
         let parts = &self.dispatcher.parts;
         if let Some(installed) = parts.ring.load() {
-            parts.coordinator.catch_up_on_flushes(&installed).await;
+            parts.coordinator.quorum.catch_up_on_flushes(&installed).await;
         }
         parts.replica.flushes.times()
     }

@@ -160,6 +160,9 @@ if [ "$where" != kubernetes ]; then
   wait "$resizing" || { echo "scaling: FAILED" && failed=$((failed + 1)); }
 fi
 
+check large-pipelines "pip_install python-uses '$pins/applications/constraints.txt' redis django" \
+  "'$cache/python-uses/bin/python' -W ignore '$here/large_pipelines.py'"
+
 [ "$where" != sidecar ] || check queues "[ -x '$cache/python-uses/bin/celery' ] && [ -d '$cache/javascript/node_modules/bullmq' ]" \
   "'$here/queues.sh' '$scripts' '$cache/python-uses/bin/python'"
 

@@ -7,6 +7,7 @@ mod backup;
 mod backup_memory;
 mod causality; // The order of writes in the recovery points of an archive.
 mod dev; // The `annulus-node dev` command, which runs a local ring.
+mod exec; // `EXEC`s that are large, contended or abandoned, or that list or flush a database.
 mod expiry;
 mod follow; // A standby cluster, which continuously restores another cluster's backups.
 mod from_redis; // Migration from a Redis server.

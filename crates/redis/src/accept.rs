@@ -80,6 +80,7 @@ pub async fn serve<I, IO>(
             LONG_READS_PER_THREAD * Handle::current().metrics().num_workers(),
         )),
         home_slots: Default::default(),
+        large_transactions: Default::default(),
         across_slots: CrossSlotExecutor::new(store.clone()),
         memory: metrics.memory.clone(),
         broker: store.broker(),

@@ -19,6 +19,7 @@ use futures::stream::{self, StreamExt};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
+use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 /// The operations that command handlers use, both on the cluster and on the snapshot of a program.
@@ -145,14 +146,22 @@ pub trait KeyValue: CommandStore {
         options: Consistency,
     ) -> Result<Bytes, RequestError>;
 
-    /// Like [`transact`](KeyValue::transact), for a program over several slots that is expected to write nothing.
-    /// The store may first try to run it without locking the slots.
-    async fn read_atomically(
+    /// Like [`transact`](KeyValue::transact), for an `EXEC`.
+    async fn exec(
         &self,
         keys: Vec<Bytes>,
         program: Bytes,
         options: Consistency,
-    ) -> Result<Bytes, RequestError>;
+        _exec: ExecOptions,
+    ) -> Result<Bytes, RequestError> {
+        self.transact(keys, program, options).await
+    }
+
+    /// Tries to run a program over several slots without locking them, and returns its reply. Returns `None` if it must execute as a
+    /// transaction, for example because it writes, or because its keys have changed while it read them.
+    async fn run_without_locks(&self, _keys: &[Bytes], _program: &Bytes) -> Result<Option<Bytes>, RequestError> {
+        Ok(None)
+    }
 
     /// Runs a program on this node, and stores nothing.
     async fn run_on_snapshot(&self, program: &Bytes, snapshot: Snapshot) -> Result<ProgramOutcome, RequestError>;
@@ -267,6 +276,11 @@ pub trait KeyValue: CommandStore {
     /// is bounded.
     fn write_delay(&self) -> Option<BoxFuture<'static, ()>>;
 
+    /// If a transaction may be flushing a database, returns a future that each request must await first. The wait is bounded.
+    fn flush_delay(&self, _database: Database) -> Option<BoxFuture<'_, ()>> {
+        None
+    }
+
     /// Whether a replica of a stored key is sick, so that a read from all replicas may be slow.
     fn has_sick_replica(&self, key: &[u8]) -> bool;
 
@@ -278,6 +292,16 @@ pub trait KeyValue: CommandStore {
 
     /// Returns the node status that `INFO` and `CLUSTER` report.
     fn overview(&self) -> Overview;
+}
+
+/// How the store treats the transaction of an `EXEC`.
+#[derive(Clone, Debug)]
+pub struct ExecOptions {
+    /// Set if the transaction is large: when its client sent it, in milliseconds since 1970. A large transaction gets more time, and
+    /// keeps this age if it is sent again. Older transactions get their locks first.
+    pub large_since_ms: Option<u64>,
+    /// Makes the transaction fail with [`RequestError::Overloaded`], unless it has started to commit.
+    pub cancel: CancellationToken,
 }
 
 /// The error for a client's write while the [policy](KeyValue::policy) is read-only.

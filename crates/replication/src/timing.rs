@@ -101,6 +101,11 @@ const _: () =
 /// Time added to a transaction's request timeout for each other slot that it needs.
 pub(crate) const TIME_PER_SLOT: Duration = Duration::from_millis(2);
 
+/// Returns the longest time for which any node waits for the result of a transaction.
+pub(crate) fn longest_transaction(limits: &Limits) -> Duration {
+    limits.request_timeout + TIME_PER_SLOT * u32::from(SLOTS)
+}
+
 /// The times that depend on the configured timeouts.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Lifetimes {
@@ -128,7 +133,7 @@ impl Lifetimes {
     /// Derives the lifetimes. The inequality holds for any timeouts.
     pub(crate) fn of(limits: &Limits) -> Self {
         let write = limits.request_timeout + WRITE_LIFETIME_MARGIN;
-        let longest_transaction = limits.request_timeout + TIME_PER_SLOT * u32::from(SLOTS);
+        let longest_transaction = longest_transaction(limits);
         let lifetimes = Self {
             write,
             acknowledgement: limits.request_timeout + ACKNOWLEDGEMENT_MARGIN,

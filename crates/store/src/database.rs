@@ -39,6 +39,12 @@ impl Database {
         (0..Self::COUNT).map(Self)
     }
 
+    /// Returns the databases that `FLUSHDB` empties, or for `None` those that `FLUSHALL` empties.
+    pub fn flushed_by(selected: Option<Self>) -> impl Iterator<Item = Self> {
+        let all = Self::of_clients().chain([Self::TRANSFERS]);
+        all.filter(move |database| selected.is_none_or(|selected| selected == *database))
+    }
+
     /// Returns the client database with this number, or `None` if the number is out of range.
     #[must_use]
     pub fn from_number(number: impl TryInto<u8>) -> Option<Self> {

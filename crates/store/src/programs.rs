@@ -6,7 +6,7 @@ use bytes::Bytes;
 use dynamo::hlc::Hlc;
 use dynamo::object::{Actor, Object, WriteContext};
 use dynamo::token::slot;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 const COMMIT_RECORD: &[u8] = b"commit";
@@ -16,6 +16,13 @@ const COMMIT_RECORD: &[u8] = b"commit";
 #[must_use]
 pub fn commit_record(slot: u16) -> Bytes {
     Database::SCRIPTS.stored_key(&key_in_slot(slot, COMMIT_RECORD))
+}
+
+/// The hidden key that each transaction with a flush declares first. They all have its hash slot as their home, and so execute
+/// one at a time.
+#[must_use]
+pub fn flush_lock() -> Bytes {
+    commit_record(0)
 }
 
 /// Whether a stored key is a [`commit_record`].
@@ -135,10 +142,20 @@ pub enum ProgramOutcome {
         reply: Bytes,
         /// Each changed key once, with its complete new object. Empty if the program only read.
         writes: Vec<(Bytes, Object)>,
+        /// The databases that the program has flushed. Only `writes` remain in them. The transaction must include [`flush_lock`].
+        flushed: BTreeSet<Database>,
     },
     /// The program needs keys that are not in the snapshot. It has to be rerun from the start with at least the first listed key.
     /// The remaining keys are guesses at what it will need next.
     NeedsKeys(Vec<Bytes>),
+}
+
+impl ProgramOutcome {
+    /// Returns the outcome of a program that has finished, and has flushed no database.
+    #[must_use]
+    pub fn done(reply: Bytes, writes: Vec<(Bytes, Object)>) -> Self {
+        Self::Done { reply, writes, flushed: BTreeSet::new() }
+    }
 }
 
 /// Runs programs.

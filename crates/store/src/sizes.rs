@@ -9,6 +9,12 @@ use dynamo::token::slot;
 use std::collections::HashMap;
 use std::time::Duration;
 
+/// Maximum number of keys in a transaction.
+pub const TRANSACTION_KEYS_MAX: usize = 100_000;
+
+/// A leader adds no transaction to a batch if the batch would then need more than this many hash slots besides its own.
+pub const OTHER_SLOTS_MAX: usize = 256;
+
 /// Maximum number of bytes that a transaction writes to one hash slot, because a Paxos proposal carries the writes of two batches.
 pub const SLOT_WRITTEN_BYTES_MAX: usize = 16 << 20;
 
@@ -91,6 +97,15 @@ fn is_inner_page(key: &Bytes, object: &Object) -> bool {
     let has_levels = |payload: &Payload| matches!(payload, Payload::Bytes(page) if page.first() > Some(&0));
     PageKey::from_stored(key).is_some_and(|page| page.is_content_addressed())
         && object.siblings().any(|(_, value)| has_levels(&value.payload))
+}
+
+/// Returns the error for a transaction with more than [`TRANSACTION_KEYS_MAX`] keys.
+#[must_use]
+pub fn too_many_keys() -> RequestError {
+    RequestError::Invalid(format!(
+        "a transaction must have 1 to {TRANSACTION_KEYS_MAX} keys. Nothing was written. Use fewer keys in each command, \
+         script or MULTI, or send a pipeline without MULTI, as with pipeline(transaction=False) in redis-py"
+    ))
 }
 
 /// Returns the error for a transaction that writes too much.

@@ -22,8 +22,8 @@ use annulus_redis::database::{Database, ScanFilter};
 use annulus_redis::hot_keys::HotKeys;
 use annulus_redis::script_cache::{Digest, ScriptCache};
 use annulus_redis::store::{
-    AwaitedKey, CommandStore, Consistency, Found, Health, KeyValue, OPERATIONS_MAX, Overview, ProgramOutcome,
-    ReadOutcome, RequestError, ScanPage, Snapshot, Viewer, WaitPosition, Write, Written,
+    AwaitedKey, CommandStore, Consistency, ExecOptions, Found, Health, KeyValue, OPERATIONS_MAX, Overview,
+    ProgramOutcome, ReadOutcome, RequestError, ScanPage, Snapshot, Viewer, WaitPosition, Write, Written,
 };
 use annulus_redis::watchers::Watchers;
 use annulus_replication::coordinator::Coordinator;
@@ -155,6 +155,9 @@ impl CommandStore for Dispatcher {
 #[tonic::async_trait]
 impl KeyValue for Dispatcher {
     fn try_get(&self, key: &Bytes, options: Consistency) -> Option<Object> {
+        if self.parts.replica.flushes.announced.has_exclusive() {
+            return None;
+        }
         self.limits().check_key(key).ok()?;
         self.coordinator.try_read(key, options)
     }
@@ -177,7 +180,7 @@ impl KeyValue for Dispatcher {
 
     /// Implements `FLUSHDB`, or `FLUSHALL` if `database` is `None`. Returns `false` if keys may remain, which the caller must delete.
     async fn flush(&self, database: Option<Database>) -> Result<bool, RequestError> {
-        self.coordinator.flush_cluster(database).await
+        self.coordinator.quorum.flush_cluster(database).await
     }
 
     async fn run_on_snapshot(&self, program: &Bytes, snapshot: Snapshot) -> Result<ProgramOutcome, RequestError> {
@@ -194,18 +197,19 @@ impl KeyValue for Dispatcher {
         self.coordinator.transactions.transact(keys, program, options).await
     }
 
-    async fn read_atomically(
+    async fn exec(
         &self,
         keys: Vec<Bytes>,
         program: Bytes,
         options: Consistency,
+        ExecOptions { large_since_ms, cancel }: ExecOptions,
     ) -> Result<Bytes, RequestError> {
         self.check_keys(&keys)?;
-        match self.coordinator.quorum.with_timeout(self.coordinator.run_without_locks(&keys, &program)).await? {
-            Some(reply) => Ok(reply),
-            // The program needs locks, for example because it writes, or because its keys changed while it read them.
-            None => self.transact(keys, program, options).await,
-        }
+        self.coordinator.transactions.exec(keys, program, options, large_since_ms, cancel).await
+    }
+
+    async fn run_without_locks(&self, keys: &[Bytes], program: &Bytes) -> Result<Option<Bytes>, RequestError> {
+        self.coordinator.run_without_locks(keys, program).await
     }
 
     fn join_wait_queues(&self, awaited: &[AwaitedKey], position: WaitPosition) -> Option<BoxFuture<'static, ()>> {
@@ -315,6 +319,11 @@ impl KeyValue for Dispatcher {
 
     fn write_delay(&self) -> Option<BoxFuture<'static, ()>> {
         self.parts.replica.clock.wall.pending_vote().or_else(|| self.parts.evictor.backpressure().write_delay())
+    }
+
+    fn flush_delay(&self, database: Database) -> Option<BoxFuture<'_, ()>> {
+        let announced = &self.parts.replica.flushes.announced;
+        announced.has_exclusive().then(|| announced.wait_for_exclusive(Some(database)).boxed())
     }
 
     fn has_sick_replica(&self, key: &[u8]) -> bool {

@@ -109,6 +109,7 @@ impl Dispatcher {
     ) -> Result<Handled, reply::Result> {
         let coordinator @ Coordinator { quorum, transactions } = &self.coordinator;
         let replica = &self.parts.replica;
+        let invalid_waiter = || invalid_request("the waiting node is invalid");
         // Long-running operations are boxed to keep this future small.
         let response = match operation {
             Some(Operation::RevokeLeases(_)) => {
@@ -131,6 +132,7 @@ impl Dispatcher {
             Some(Operation::Attempt(attempt)) => transactions.handle_attempt(attempt, &caller).await,
             // Asks whether a cross-slot transaction has committed.
             Some(Operation::Outcome(condition)) => transactions.handle_outcome(condition).await,
+            Some(Operation::CancelTransaction(id)) => Ok(transactions.handle_cancel(id)),
             Some(
                 operation @ (Operation::Messages(_)
                 | Operation::Publish(_)
@@ -157,9 +159,7 @@ impl Dispatcher {
                 Ok(reply::Result::Stored(Stored::default()))
             }
             // A client of a blocking command, such as `BLPOP`, starts or stops waiting.
-            Some(Operation::Wait(wait)) => {
-                self.wait_queues.handle_wait(&wait).ok_or_else(|| invalid_request("the waiting node is invalid"))
-            }
+            Some(Operation::Wait(wait)) => self.wait_queues.handle_wait(&wait).ok_or_else(invalid_waiter),
             Some(Operation::WakeClient(number)) => {
                 replica.observers.wait_queues.wake_client(number);
                 Ok(reply::Result::Stored(Stored::default()))
@@ -167,8 +167,8 @@ impl Dispatcher {
             Some(Operation::OccupiedSlots(query)) => Ok(coordinator.handle_occupied_slots(query)),
             Some(Operation::GetStatistics(query)) => Ok(Box::pin(self.statistics.handle_request(&query)).await),
             // The first of the two steps of `FLUSHDB` and `FLUSHALL`: transactions must wait for the flush.
-            Some(Operation::AnnounceFlush(announced)) => Ok(coordinator.handle_announce_flush(announced)),
-            Some(Operation::Flush(flush)) => Ok(Box::pin(coordinator.handle_flush(&flush)).await),
+            Some(Operation::AnnounceFlush(announced)) => Ok(quorum.handle_announce_flush(announced, &caller)),
+            Some(Operation::Flush(flush)) => Ok(Box::pin(quorum.handle_flush(&flush)).await),
             // `handle` has taken these.
             Some(
                 Operation::Store(_)

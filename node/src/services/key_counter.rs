@@ -209,7 +209,7 @@ impl KeyCounter {
     ) -> Result<u64, ReplicaError> {
         let Some(installed_ring) = self.ring.load() else { return Ok(0) };
         // Ask the peers for any `FLUSHDB` that this node has missed.
-        self.coordinator.catch_up_on_flushes(&installed_ring).await;
+        self.coordinator.quorum.catch_up_on_flushes(&installed_ring).await;
         let _ =
             self.replica.acceptor.wait_until_decided(0..token::SLOTS, Instant::now() + UNDECIDED_TIMEOUT).await;
         let partitions = partitions_counted_locally(&installed_ring, down);

@@ -145,13 +145,15 @@ async fn script_that_follows_too_long_a_list_fails_alone() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn command_that_times_out_behind_a_large_script_is_known_to_have_written_nothing() {
+async fn commands_wait_for_a_large_script_beyond_their_timeout() {
     // The script accesses many slots, so it gets a longer timeout than other commands.
     let script = format!("for slot = 0, 999 do redis.call('SET', '{{' .. slot .. '}}', 1) end {FOLLOW_LIST}");
     let ring = ring_with_list(1000, 16).await;
     ring.network.latency_ms.store(5, Relaxed);
+    let start = tokio::time::Instant::now();
     let (_, errors) = increment_during(&ring, spawn_eval(&ring, &script, &key(0, 1)).await).await;
-    assert!(!errors.is_empty() && errors.iter().all(|code| code == "OVERLOADED"), "{errors:?}");
+    assert!(start.elapsed() > Duration::from_secs(6), "the script took only {:?}", start.elapsed());
+    assert_eq!(errors, [""; 0]);
 }
 
 #[tokio::test(start_paused = true)]

@@ -185,7 +185,7 @@ async fn node_that_shuts_down_disconnects_no_subscriber_of_another() {
 #[tokio::test(start_paused = true)]
 async fn events_that_were_never_sent_disconnect_only_their_subscribers() {
     let too_many =
-        "EVAL for\ti=1,5000\tdo\tlocal\tk=string.rep('k',1000);redis.call('SET',k,1);redis.call('DEL',k)end 0";
+        "EVAL for\ti=1,9000\tdo\tlocal\tk=string.rep('k',1000);redis.call('SET',k,1);redis.call('DEL',k)end 0";
     for (line, cut) in [("DEL 7", vec![[1, 0]]), (too_many, Vec::new())] {
         let (ring, mut other) = subscribed("news").await;
         let (mut client, mut subscriber) = (ring.client(0).await, ring.subscriber(1).await);

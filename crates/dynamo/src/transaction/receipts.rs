@@ -87,10 +87,18 @@ impl Receipts {
 
     /// Adds a receipt for the next proposal. The reply is stored only if it is within the size limits.
     pub fn add(&mut self, id: TransactionId, reply: &[u8], now_ms: i64) {
-        let Err(at) = self.position(id) else { return };
         let fits =
             reply.len() <= STORED_REPLY_BYTES_MAX && self.reply_bytes + reply.len() <= STORED_REPLIES_BYTES_MAX;
-        let receipt = Receipt { id, executed_at_ms: now_ms, reply: fits.then(|| Bytes::copy_from_slice(reply)) };
+        self.insert(Receipt { id, executed_at_ms: now_ms, reply: fits.then(|| Bytes::copy_from_slice(reply)) });
+    }
+
+    /// Adds a receipt for a transaction whose proposal does not prove that it has succeeded.
+    pub fn add_without_reply(&mut self, id: TransactionId, now_ms: i64) {
+        self.insert(Receipt { id, executed_at_ms: now_ms, reply: None });
+    }
+
+    fn insert(&mut self, receipt: Receipt) {
+        let Err(at) = self.position(receipt.id) else { return };
         self.reply_bytes += receipt.reply_bytes();
         self.receipts.insert(at, receipt);
     }

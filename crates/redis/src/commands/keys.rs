@@ -51,11 +51,16 @@ pub(crate) async fn key_type(store: &Store<'_>, key: &Bytes) -> Result<Reply, Co
     Ok(Reply::Status(store.read(key).await?.visible().map_or("none", |visible| kind_name(visible.kind))))
 }
 
-/// `DBSIZE`: uses the nodes' key counts, or a scan if some node has no count for the database.
+/// `DBSIZE`
 pub(crate) async fn dbsize(store: &Store<'_>) -> Result<Reply, CommandError> {
+    count(store).await.map(Reply::number)
+}
+
+/// Counts the keys of the selected database. Uses the nodes' key counts, or a scan if some node has no count for the database.
+pub(crate) async fn count(store: &Store<'_>) -> Result<u64, CommandError> {
     Ok(match store.cluster()?.key_count(store.scope.database, store.scope.consistency).await? {
-        Some(keys) => Reply::number(keys),
-        None => Reply::count(scan::count(store).await?),
+        Some(keys) => keys,
+        None => scan::count(store).await? as u64,
     })
 }
 

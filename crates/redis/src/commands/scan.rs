@@ -92,15 +92,15 @@ pub(crate) async fn scan_page(
 
 /// `KEYS pattern`
 pub(crate) async fn keys(store: &Store<'_>, pattern: &Bytes) -> Result<Reply, CommandError> {
-    Ok(Reply::Array(
-        matching_keys(store, pattern, /* start_cursor */ 0).await?.into_iter().map(Reply::Bulk).collect(),
-    ))
+    let keys = matching_keys(store, pattern, /* any_kind */ None, /* start_cursor */ 0).await?;
+    Ok(Reply::Array(keys.into_iter().map(Reply::Bulk).collect()))
 }
 
-/// Returns all keys that match a pattern, starting at `cursor`. Fails if they exceed the maximum reply size.
+/// Returns all keys that match a pattern and a type, starting at `cursor`. Fails if they exceed the maximum reply size.
 pub(crate) async fn matching_keys(
     store: &Store<'_>,
     pattern: &Bytes,
+    kind: Option<&Bytes>,
     cursor: u64,
 ) -> Result<Vec<Bytes>, CommandError> {
     let view = store.cluster()?.ring().ok_or(RequestError::NoRing)?;
@@ -113,7 +113,7 @@ pub(crate) async fn matching_keys(
         let page =
             walk(store.cluster()?, database, store.scope.consistency, &view, from, COUNT_MAX, PARTITIONS_MAX)
                 .await?;
-        let keys = page.matching_readable_keys(store.user, Some(pattern), /* any_kind */ None);
+        let keys = page.matching_readable_keys(store.user, Some(pattern), kind);
         bytes += keys.iter().map(Bytes::len).sum::<usize>();
         if bytes > bytes_max {
             return Err(CommandError::ReplyTooLarge { bytes_max });
@@ -142,6 +142,11 @@ pub(crate) async fn count(store: &Store<'_>) -> Result<usize, CommandError> {
 
 /// `RANDOMKEY`: returns the first key after a random position on the ring, so keys that follow a large gap are more likely.
 pub(crate) async fn random_key(store: &Store<'_>) -> Result<Reply, CommandError> {
+    Ok(choose_key(store).await?.map_or(Reply::Null, Reply::Bulk))
+}
+
+/// Returns the key for `RANDOMKEY`.
+pub(crate) async fn choose_key(store: &Store<'_>) -> Result<Option<Bytes>, CommandError> {
     let view = store.cluster()?.ring().ok_or(RequestError::NoRing)?;
     let database = Some(store.scope.database);
     let start = rand::random_range(0..BLOCK_COUNT);
@@ -158,14 +163,14 @@ pub(crate) async fn random_key(store: &Store<'_>) -> Result<Reply, CommandError>
                 .into_iter()
                 .next()
             {
-                return Ok(Reply::Bulk(key));
+                return Ok(Some(key));
             }
             // Enlarge the next page, because most keys may be deleted, or unreadable for this user.
             count = (count * 4).min(EXAMINED_KEYS_MAX);
             block = page.next;
         }
     }
-    Ok(Reply::Null)
+    Ok(None)
 }
 
 /// `FLUSHDB` and `FLUSHALL [ASYNC | SYNC]`: removes all keys of `database`, or of all databases if it is `None`.
@@ -177,17 +182,22 @@ pub(crate) async fn flush(
     database: Option<Database>,
     options: &[Bytes],
 ) -> Result<Reply, CommandError> {
-    match options {
-        [] => {}
-        [mode] if mode.eq_ignore_ascii_case(b"async") || mode.eq_ignore_ascii_case(b"sync") => {}
-        _ => return Err(CommandError::Syntax),
-    }
+    check_flush_options(options)?;
     if store.cluster()?.flush(database).await? {
         return Ok(Reply::OK);
     }
     // Report a failure as partial: the flush may have hidden most keys already, and some deletions may still be in
     // flight.
     delete_all(store, database).await.map(|()| Reply::OK).map_err(CommandError::into_partial)
+}
+
+/// Checks the arguments of `FLUSHDB` or `FLUSHALL`.
+pub(crate) fn check_flush_options(options: &[Bytes]) -> Result<(), CommandError> {
+    match options {
+        [] => Ok(()),
+        [mode] if mode.eq_ignore_ascii_case(b"async") || mode.eq_ignore_ascii_case(b"sync") => Ok(()),
+        _ => Err(CommandError::Syntax),
+    }
 }
 
 /// Deletes the keys of a database, or of all databases, one by one.

@@ -26,6 +26,9 @@ pub(crate) enum Stall {
     /// It has queued a large transaction with `MULTI`, and has not sent the next request, which would have this number.
     #[error("the client did not continue its transaction with request {0}")]
     Transaction(u64),
+    /// It is waiting for the reply to the `EXEC` with this number.
+    #[error("the client has waited for its request {0}")]
+    Exec(u64),
     /// It holds memory that other clients need.
     #[error("evicted: the client held memory that other clients needed")]
     Evicted,
@@ -112,6 +115,7 @@ impl<IO: ClientIo> Connection<'_, IO> {
             return Poll::Pending;
         }
         self.poll_read_ahead(cx)?;
+        self.poll_abandoned_exec(cx);
         let stall = self.stall();
         self.client_timeout.poll(cx, stall).map(|stall| Err(io::Error::new(io::ErrorKind::TimedOut, stall)))
     }

@@ -3,6 +3,8 @@
 mod batches;
 mod bitop;
 mod blocking;
+mod divided;
+mod listings;
 mod long_read;
 mod pipeline;
 pub(super) mod plan;
@@ -41,6 +43,10 @@ const PER_KEY_ATTEMPTS_MAX: u32 = 2;
 /// Executes a batch of commands: a single command, several GETs, or commands that form one program. Stores each result in the
 /// command's `outcome`.
 pub(super) async fn run(server: &Server, client: &Client, commands: &mut [Command]) {
+    // A command that uses other databases is a transaction, which waits for their flushes on its leader.
+    if let Some(delay) = server.store.flush_delay(commands[0].scope.database) {
+        delay.await;
+    }
     if commands.iter().any(may_add_data)
         && let Some(delay) = server.store.write_delay()
     {

@@ -10,8 +10,9 @@
 //! disconnected after a timeout ([`client_timeout`]), or *evicted* earlier if other clients need its memory.
 //!
 //! A client may disconnect without waiting for its replies. The writes that it has sent are still executed, up to its first blocking
-//! command.
+//! command. The exception is an `EXEC` for which the client has waited in vain ([`abandoned_exec`]).
 
+mod abandoned_exec;
 pub(crate) mod client_timeout;
 mod execute;
 mod handover;
@@ -35,6 +36,7 @@ use crate::state::clients::Client;
 use crate::state::command::Command;
 use crate::state::server::Server;
 use crate::state::session::Session;
+use abandoned_exec::LastExec;
 use client_timeout::{ClientTimeout, Stall};
 use handover::SettingOutcome;
 use heartbeat::Heartbeats;
@@ -77,6 +79,7 @@ struct Connection<'a, IO> {
     client_timeout: ClientTimeout,
     /// Expires when the client has read no reply bytes for `READ_AHEAD_AFTER`.
     read_ahead_timeout: ClientTimeout,
+    last_exec: LastExec,
     /// The encoded handover, with which a sidecar continues the connection on another node. It is sent after the
     /// last push message.
     handover: Option<Vec<u8>>,
@@ -109,6 +112,7 @@ pub(crate) async fn serve<IO: ClientIo>(io: &mut IO, server: &Server, client: &A
         replies: Replies::default(),
         client_timeout: ClientTimeout::new(limits.stalled_client_timeout, PROGRESS_BYTES_MIN),
         read_ahead_timeout: ClientTimeout::new(READ_AHEAD_AFTER, any_progress_bytes),
+        last_exec: LastExec::new(),
         handover: None,
         setting_outcomes: Vec::new(),
         heartbeats: Heartbeats::default(),

@@ -65,6 +65,7 @@ impl<IO: ClientIo> Connection<'_, IO> {
             self.input.parser.authenticated = self.session.user.is_some();
             let next = self.input.next_request();
             if !self.input.needs_more {
+                self.last_exec.forget();
                 // A request is complete, so reset the memory accounting for incomplete requests.
                 self.finish_request();
             }
@@ -231,7 +232,9 @@ impl<IO: ClientIo> Connection<'_, IO> {
             }
             Id::Exec => {
                 command.bytes += self.session.transaction.bytes();
-                command.transaction = Some(Box::new(self.end_transaction()?));
+                let transaction = self.end_transaction()?;
+                self.last_exec.watch(command.number, transaction.cancel.clone());
+                command.transaction = Some(Box::new(transaction));
             }
             _ => {}
         }

@@ -14,7 +14,7 @@ use crate::commands::multi_key;
 use crate::config::Limits;
 use crate::database::Database;
 use crate::keyspace::{ReadResult, Recipient, Scope, Store};
-use crate::protocol::error::{CommandError, TIME_LIMIT_ERROR};
+use crate::protocol::error::{AbortCause, CommandError, TIME_LIMIT_ERROR};
 use crate::protocol::reply::{Protocol, Reply};
 use crate::scripting::lua;
 use crate::store::{CommandStore, ProgramOutcome, ProgramRunner, Snapshot, check_written_bytes, rewritten};
@@ -29,6 +29,7 @@ use dynamo::hlc::Hlc;
 use dynamo::object::{Object, WriteContext};
 use prost::Message;
 use quick_cache::sync::Cache;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -36,6 +37,10 @@ use xxhash_rust::xxh3::xxh3_64;
 
 /// How long a program may occupy a runtime thread.
 const SHORT_TIME_MAX: Duration = Duration::from_millis(50);
+/// How long the commands of a program may take together. This leaves a large transaction time to commit.
+const TIME_MAX: Duration = Duration::from_secs(20);
+const TOO_SLOW: &str = "ERR the commands of the transaction take longer than 20 seconds; nothing was written. Divide it into several \
+                        transactions";
 /// A command with more arguments than this counts as long, because it cannot be interrupted while it processes
 /// them.
 const SHORT_ARGUMENTS_MAX: usize = 50_000;
@@ -117,8 +122,16 @@ impl ProgramRunner for Runner {
     }
 }
 
-/// The result and the writes of a program that has run to its end. `Err` holds the outcome of a run that has no effect.
-type Run = Result<(ProgramResult, Vec<(Bytes, Object)>), ProgramOutcome>;
+/// A program that has run to its end.
+#[derive(Default)]
+struct Finished {
+    result: ProgramResult,
+    writes: Vec<(Bytes, Object)>,
+    flushed: BTreeSet<Database>,
+}
+
+/// `Err` holds the outcome of a run that has no effect.
+type Run = Result<Finished, ProgramOutcome>;
 
 impl Runner {
     /// Returns `None` if the run was interrupted. `interrupt_at` is on Tokio's clock, which stands still during a simulated run.
@@ -140,19 +153,22 @@ impl Runner {
             }
         };
         Some(match outcome {
-            Ok((result, writes)) => ProgramOutcome::Done { reply: result.encode_to_vec().into(), writes },
+            Ok(Finished { result, writes, flushed }) => {
+                ProgramOutcome::Done { reply: result.encode_to_vec().into(), writes, flushed }
+            }
             Err(outcome) => outcome,
         })
     }
 
     fn run_commands(&self, interrupt_at: Option<Instant>, program: Commands, snapshot: &Snapshot) -> Option<Run> {
-        let Commands { watched, commands, user, is_time_limited, options } = program;
+        let Commands { watched, commands, user, is_time_limited, options, .. } = program;
         if let Err(outcome) = check_watched(&watched, snapshot) {
             return Some(Err(outcome));
         }
         let protocol = protocol_of(&options);
         let user = parse_user(&user);
         let store = self.store(snapshot, options);
+        store.list_as(user.clone());
         if interrupt_at.is_some() {
             store.limit_command_pages(SHORT_PAGES_MAX);
         }
@@ -160,9 +176,15 @@ impl Runner {
         let mut replies = Vec::with_capacity(commands.len());
         let mut reply_bytes = 0;
         let mut time_limit = is_time_limited.then(lua::TimeLimit::start);
+        let deadline = interrupt_at.unwrap_or_else(|| Instant::now() + TIME_MAX);
         for Command { arguments, database } in &commands {
-            if interrupt_at.is_some_and(|at| Instant::now() >= at || arguments.len() > SHORT_ARGUMENTS_MAX) {
+            let is_late = Instant::now() >= deadline;
+            if interrupt_at.is_some() && (is_late || arguments.len() > SHORT_ARGUMENTS_MAX) {
                 return None;
+            }
+            if is_late {
+                store.abort(&CommandError::Aborted(AbortCause::TimeLimit, String::from(TOO_SLOW)));
+                break;
             }
             if time_limit.as_mut().is_some_and(lua::TimeLimit::is_exceeded) {
                 store.abort(&CommandError::Fixed(TIME_LIMIT_ERROR));
@@ -231,12 +253,12 @@ impl Runner {
         let store = self.store(snapshot, RunOptions::default());
         let applied = writes.iter().try_for_each(|write| apply_write(&store, write));
         applied.map_err(|error| failure(&error))?;
-        let (mut result, writes) = finish(store.finish(), Vec::new(), snapshot)?;
+        let mut finished = finish(store.finish(), Vec::new(), snapshot)?;
         if !watched.is_empty() {
-            result.write_timestamps =
-                writes.iter().filter_map(|(key, object)| KeyTimestamp::of(key, object)).collect();
+            finished.result.write_timestamps =
+                finished.writes.iter().filter_map(|(key, object)| KeyTimestamp::of(key, object)).collect();
         }
-        Ok((result, writes))
+        Ok(finished)
     }
 
     fn run_transfer_step(&self, transfer: &Transfer, options: RunOptions, snapshot: &Snapshot) -> Run {
@@ -266,7 +288,8 @@ fn claim(key: Bytes, snapshot: &Snapshot) -> Run {
     let as_read = snapshot.objects.without_flushed(&key, claimed.as_ref().unwrap_or(&object).clone());
     let watched = WatchedKey::of(key.clone(), &as_read, now_ms, level);
     let result = ProgramResult { replies: vec![watched.encode_to_vec().into()], ..ProgramResult::default() };
-    Ok((result, claimed.map(|claimed| (key, rewritten(&object, claimed))).into_iter().collect()))
+    let writes = claimed.map(|claimed| (key, rewritten(&object, claimed))).into_iter().collect();
+    Ok(Finished { result, writes, ..Finished::default() })
 }
 
 /// Ends the run unless all watched keys are in the snapshot and are unchanged.
@@ -289,11 +312,12 @@ fn finish(effects: ProgramEffects, replies: Vec<Bytes>, snapshot: &Snapshot) -> 
         }
         ProgramEffects { missing, .. } if !missing.is_empty() => Err(ProgramOutcome::NeedsKeys(missing)),
         ProgramEffects { abort_reason: Some(reason), .. } => Err(failure(&reason)),
-        ProgramEffects { writes, published, events, .. } => {
+        ProgramEffects { writes, published, events, flushed, .. } => {
             check_written_bytes(&writes).map_err(|error| failure(&error.into()))?;
             // Timestamp each write just after the value that it replaces, so that a concurrent plain write gets the later timestamp.
             let writes = snapshot.backdated(writes);
-            Ok((ProgramResult { replies, published, events, ..ProgramResult::default() }, writes))
+            let result = ProgramResult { replies, published, events, ..ProgramResult::default() };
+            Ok(Finished { result, writes, flushed })
         }
     }
 }
@@ -319,7 +343,7 @@ fn parse_user(line: &str) -> Option<Arc<User>> {
 }
 
 fn without_writes(result: &ProgramResult) -> ProgramOutcome {
-    ProgramOutcome::Done { reply: result.encode_to_vec().into(), writes: Vec::new() }
+    ProgramOutcome::done(result.encode_to_vec().into(), Vec::new())
 }
 
 fn watched_changed() -> ProgramOutcome {

@@ -38,7 +38,7 @@ pub fn sweep_program(pages: Vec<Bytes>) -> Bytes {
 /// Executes a `sweep_program`. The collection's key is read from a quorum and rewritten in the same transaction. Otherwise, an
 /// older version of the key that references the deleted pages could reappear.
 pub(super) fn run(pages: &[Bytes], snapshot: &Snapshot) -> ProgramOutcome {
-    let done = |writes| ProgramOutcome::Done { reply: ProgramResult::default().encode_to_vec().into(), writes };
+    let done = |writes| ProgramOutcome::done(ProgramResult::default().encode_to_vec().into(), writes);
     let Some(page) = pages.first().and_then(PageKey::from_stored) else { return done(Vec::new()) };
     if page.is_free_list() && pages.len() == 1 {
         return delete_free_pages(page, snapshot);
@@ -84,10 +84,7 @@ fn delete_free_pages(list: PageKey, snapshot: &Snapshot) -> ProgramOutcome {
     let key = list.stored_key();
     let Some(object) = snapshot.objects.get(&key) else { return ProgramOutcome::NeedsKeys(vec![key]) };
     let Some(numbers) = object.visible_ignoring_expiry().map(|visible| visible.string()) else {
-        return ProgramOutcome::Done {
-            reply: ProgramResult::default().encode_to_vec().into(),
-            writes: Vec::new(),
-        };
+        return ProgramOutcome::done(ProgramResult::default().encode_to_vec().into(), Vec::new());
     };
     let mut write_context = snapshot.write_context;
     let mut writes = Vec::new();
@@ -109,7 +106,7 @@ fn delete_free_pages(list: PageKey, snapshot: &Snapshot) -> ProgramOutcome {
     let payload =
         if remaining.is_empty() { Payload::Tombstone } else { Payload::Bytes(Bytes::copy_from_slice(remaining)) };
     writes.push((key, overwrite(&object, payload, &mut write_context)));
-    ProgramOutcome::Done { reply: ProgramResult::default().encode_to_vec().into(), writes }
+    ProgramOutcome::done(ProgramResult::default().encode_to_vec().into(), writes)
 }
 
 /// Builds the program that deletes a batch of a hash's expired fields. `returns_events` is whether some client listens to keyspace

@@ -52,6 +52,9 @@ pub(crate) enum CommandError {
     /// For this key, the command needs several store calls, and must execute again as a program. No client sees this error.
     #[error("ERR the command must execute in a transaction")]
     NeedsProgram,
+    /// The slot's leader runs version 0.11.0, which cannot list or flush a database in a program. No client sees this error.
+    #[error("ERR the leader of the hash slot cannot execute the transaction")]
+    OlderLeader,
     /// Too little client memory is free to expand a value. Nothing was written.
     #[error(
         "OVERLOADED not enough memory for a large value ({bytes} bytes); nothing was written, try again later"

@@ -335,7 +335,12 @@ impl Client {
 
     /// Whether the client has disconnected, or the connection has been told to stop.
     pub(crate) fn is_gone(&self) -> bool {
-        self.is_stopped() || self.read_closed.load(SeqCst)
+        self.is_stopped() || self.is_read_closed()
+    }
+
+    /// Whether the client has closed its sending side, or its connection has failed.
+    pub(crate) fn is_read_closed(&self) -> bool {
+        self.read_closed.load(SeqCst)
     }
 
     /// Returns the client's address, or `?:0` if it is unknown.

@@ -18,6 +18,7 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio_util::sync::CancellationToken;
 
 /// A command that a client has sent.
 #[derive(Debug)]
@@ -92,9 +93,15 @@ pub(crate) struct Transaction {
     pub(crate) commands: Vec<Command>,
     /// Keys that must be unchanged for the transaction to commit.
     pub(crate) watched: WatchedKeys,
+    /// Cancelled if the client has given up on the `EXEC`.
+    pub(crate) cancel: CancellationToken,
 }
 
 impl Transaction {
+    pub(crate) fn new(commands: Vec<Command>, watched: WatchedKeys) -> Self {
+        Self { commands, watched, cancel: CancellationToken::new() }
+    }
+
     /// Returns the queued commands that have no outcome yet.
     pub(crate) fn unanswered(&self) -> impl Iterator<Item = &Command> {
         self.commands.iter().filter(|command| command.outcome.is_none())

@@ -7,6 +7,7 @@ pub(crate) mod clients;
 pub(crate) mod command;
 pub(crate) mod error_counts;
 pub(crate) mod home_slots;
+pub(crate) mod large_transactions;
 pub(crate) mod monitors;
 pub(crate) mod multi;
 pub(crate) mod server;

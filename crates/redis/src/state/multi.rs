@@ -142,7 +142,7 @@ impl MultiState {
             // Copy the key, so that it does not keep the read buffer allocated.
             watched.entry((database, Bytes::copy_from_slice(key))).or_default();
         }
-        Ok(Transaction { commands: Vec::new(), watched: self.watched.clone() })
+        Ok(Transaction::new(Vec::new(), self.watched.clone()))
     }
 
     /// Ends the transaction for EXEC, and returns its commands and watched keys.
@@ -154,7 +154,7 @@ impl MultiState {
             Self { is_aborted: true, .. } => {
                 Err(CommandError::Fixed("EXECABORT Transaction discarded because of previous errors."))
             }
-            Self { queued, watched, .. } => Ok(Transaction { commands: queued.unwrap_or_default(), watched }),
+            Self { queued, watched, .. } => Ok(Transaction::new(queued.unwrap_or_default(), watched)),
         }
     }
 }

@@ -3,6 +3,7 @@
 use super::clients::{Client, Clients};
 use super::error_counts::ErrorCounts;
 use super::home_slots::HomeSlots;
+use super::large_transactions::LargeTransactions;
 use super::monitors::Monitors;
 use super::slots::SlotsCache;
 use super::slow_log::SlowLog;
@@ -55,6 +56,8 @@ pub(crate) struct Server {
     pub(crate) long_read_permits: Arc<Semaphore>,
     /// Chooses the home slot of a transaction over several hash slots. The leader of that slot executes the transaction.
     pub(crate) home_slots: HomeSlots,
+    /// Makes large transactions that share hash slots take turns.
+    pub(crate) large_transactions: LargeTransactions,
     /// Runs programs over several hash slots below data level 5.
     pub(crate) across_slots: Arc<CrossSlotExecutor>,
     /// When the server started, in milliseconds since 1970.

@@ -6,10 +6,9 @@ use super::snapshot_store::SnapshotStore;
 use crate::catalogue::events::events;
 use crate::catalogue::table::{Access, Id, Spec};
 use crate::commands::arguments::{check_keys, parse_database};
-use crate::commands::scan::{self, ScanOptions};
 use crate::commands::stateless::{ping, script_info, time, wait, waitaof};
-use crate::commands::{annulus, dispatch};
-use crate::keyspace::{Scope, Store};
+use crate::commands::{annulus, dispatch, scan};
+use crate::keyspace::{Recipient, Scope, Store};
 use crate::protocol::error::CommandError;
 use crate::protocol::reply::Reply;
 use crate::store::{CommandStore, read_set_too_large};
@@ -46,24 +45,20 @@ pub(crate) fn execute_command(
             scope.database = parse_database(&arguments[1])?;
             Ok(Reply::OK)
         }
-        Id::Keys => {
-            let (keys, _) =
-                store.list_keys(scope.database, Listing { pattern: arguments[1].clone(), ..Listing::default() });
-            Ok(Reply::Array(keys.into_iter().map(Reply::Bulk).collect()))
+        // The sender prepares these: it adds `flush_lock` to the keys, or chooses the random keys.
+        Id::Flushdb | Id::Flushall | Id::Randomkey if scope.recipient == Recipient::Script => Err(NOT_ALLOWED),
+        Id::Flushdb | Id::Flushall => {
+            scan::check_flush_options(&arguments[1..])?;
+            store.flush((spec.id == Id::Flushdb).then_some(scope.database))?;
+            Ok(Reply::OK)
         }
-        Id::Scan => {
-            let cursor = scan::parse_cursor(&arguments[1])?;
-            let ScanOptions { pattern, count, kind: None } = ScanOptions::parse(&arguments[2..])? else {
-                return Err(CommandError::Fixed("ERR SCAN with TYPE is not allowed from script"));
-            };
-            let (keys, next) =
-                store.scan_keys(scope.database, pattern.unwrap_or(&Bytes::from_static(b"*")), cursor, count);
-            Ok(scan::reply(keys, next))
+        id if spec.access == Access::All => {
+            let request = Listing::of(id, arguments, scope.database)?.ok_or(NOT_ALLOWED)?;
+            Ok(store.list(id, request, scope.recipient))
         }
         // Only `ANNULUS GET` can run in a transaction. The node to which the client is connected handles the other subcommands.
         Id::Annulus if !annulus::is_get(arguments) => Err(NOT_ALLOWED),
-        // Reject any other command that accesses no keys (`None`), or that accesses keys not named in its arguments (`All`).
-        _ if matches!(spec.access, Access::None | Access::All) => Err(NOT_ALLOWED),
+        _ if spec.access == Access::None => Err(NOT_ALLOWED),
         _ => {
             let keyspace = Store { memory: store.memory(), ..Store::new(store, *scope) };
             // `execute` rolls back the command's writes if the command fails.

@@ -5,6 +5,9 @@
 use super::legacy;
 use crate::broker;
 use crate::broker::events::KeyEvent;
+use crate::catalogue::table::Id;
+use crate::commands::scan::{ScanOptions, parse_cursor};
+use crate::database::Database;
 use crate::protocol::error::{AbortCause, CommandError};
 use crate::store::{KeyValue, RequestError, publish_paced};
 use crate::users::user::{User, tenant_name};
@@ -67,8 +70,8 @@ pub(crate) enum Step {
     Revert = 2,
 }
 
-/// A script's call of `KEYS` or `SCAN`, and the keys that it found. A program cannot list keys itself, so it returns the call in
-/// [`ProgramResult::missing_listings`]. The sender lists the keys, and sends the program again with the result.
+/// A call of `KEYS`, `SCAN`, `DBSIZE` or `RANDOMKEY` in a program, and its result. A program cannot list keys itself, so the sender does.
+/// If a script makes the call, the program returns it in [`ProgramResult::missing_listings`], and the sender sends the program again.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Listing {
     #[prost(bytes = "bytes", tag = "1")]
@@ -86,6 +89,25 @@ pub(crate) struct Listing {
     /// The next cursor, or zero if there are no more keys.
     #[prost(uint64, tag = "6")]
     pub(crate) next: u64,
+    /// The `TYPE` of a SCAN.
+    #[prost(bytes = "bytes", optional, tag = "7")]
+    pub(crate) type_name: Option<Bytes>,
+    #[prost(enumeration = "Query", tag = "8")]
+    pub(crate) query: i32,
+    /// The result of [`Query::Count`].
+    #[prost(uint64, tag = "9")]
+    pub(crate) key_count: u64,
+}
+
+/// What a [`Listing`] asks for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
+pub(crate) enum Query {
+    /// The keys that match.
+    Keys = 0,
+    /// The number of all keys.
+    Count = 1,
+    /// A random key for each of `count` calls, unless there are no keys.
+    Random = 2,
 }
 
 /// An object to write to a key.
@@ -176,9 +198,39 @@ pub(crate) struct Published {
 }
 
 impl Listing {
-    /// Whether the listing contains all matching keys.
+    /// Returns the listing that a command needs, or `None` if it needs none.
+    pub(crate) fn of(id: Id, arguments: &[Bytes], database: Database) -> Result<Option<Self>, CommandError> {
+        let all = Self::all(database);
+        Ok(Some(match id {
+            Id::Keys => Self { pattern: arguments[1].clone(), ..all },
+            Id::Dbsize => Self { query: Query::Count.into(), ..all },
+            Id::Randomkey => Self { query: Query::Random.into(), count: 1, ..all },
+            Id::Scan => {
+                let cursor = parse_cursor(&arguments[1])?;
+                let ScanOptions { pattern, count, kind } = ScanOptions::parse(&arguments[2..])?;
+                let pattern = pattern.unwrap_or(&all.pattern).clone();
+                Self { pattern, cursor, count: count as u64, type_name: kind.cloned(), ..all }
+            }
+            _ => return Ok(None),
+        }))
+    }
+
+    /// Returns the listing of all keys of a database.
+    pub(crate) fn all(database: Database) -> Self {
+        Self { pattern: Bytes::from_static(b"*"), database: database.number().into(), ..Self::default() }
+    }
+
+    /// Whether the listing contains all keys that match its pattern.
     pub(crate) fn is_complete(&self) -> bool {
-        self.cursor == 0 && self.count == 0
+        self.cursor == 0 && self.count == 0 && self.type_name.is_none() && self.query() == Query::Keys
+    }
+
+    /// Whether the listing has the result for `request`. One with all matching keys satisfies any cursor and count.
+    pub(crate) fn answers(&self, request: &Self) -> bool {
+        let subject =
+            |listing: &Self| (listing.database, listing.query, listing.pattern.clone(), listing.type_name.clone());
+        let has_range = [(0, 0), (request.cursor, request.count)].contains(&(self.cursor, self.count));
+        subject(self) == subject(request) && (has_range || self.query() == Query::Random)
     }
 }
 

@@ -37,6 +37,9 @@ pub(crate) struct Commands {
     pub(crate) user: String,
     /// Whether all commands together are subject to the time limit of one script.
     pub(crate) is_time_limited: bool,
+    /// Whether a command, other than in a script, lists or flushes a database. A node of version 0.11.0 finds no commands in such a
+    /// program.
+    pub(crate) uses_whole_database: bool,
     pub(crate) options: RunOptions,
 }
 
@@ -63,7 +66,7 @@ pub(crate) struct RunOptions {
     pub(crate) seed: u64,
     /// Whether to return keyspace events. It is set if some client listens to them. Nodes of earlier releases return no events.
     pub(crate) returns_events: bool,
-    /// The results of the `KEYS` and `SCAN` calls that earlier runs of the program requested.
+    /// The results of the program's calls of `KEYS`, `SCAN`, `DBSIZE` and `RANDOMKEY`, as far as they are known.
     pub(crate) listings: Vec<Listing>,
     /// The cluster's w, from which `WAIT` in a script derives its reply.
     pub(crate) write_quorum: u32,
@@ -107,6 +110,9 @@ struct ProgramMessage {
     key_to_claim: Option<Bytes>,
     #[prost(uint32, tag = "17")]
     write_quorum: u32,
+    /// Replaces `commands` if the program [uses a whole database](Commands::uses_whole_database).
+    #[prost(message, repeated, tag = "18")]
+    whole_database_commands: Vec<Command>,
 }
 
 impl Program {
@@ -114,8 +120,19 @@ impl Program {
     pub(crate) fn encode(self) -> Bytes {
         let empty = ProgramMessage::default;
         let message = match self {
-            Self::Commands(Commands { watched, commands, user, is_time_limited, options }) => {
-                ProgramMessage { watched, commands, user, is_time_limited, ..options.into() }
+            Self::Commands(Commands {
+                watched,
+                commands,
+                user,
+                is_time_limited,
+                uses_whole_database,
+                options,
+            }) => {
+                let message = ProgramMessage { watched, user, is_time_limited, ..options.into() };
+                match uses_whole_database {
+                    true => ProgramMessage { whole_database_commands: commands, ..message },
+                    false => ProgramMessage { commands, ..message },
+                }
             }
             Self::Writes(Writes { watched, writes, sources }) => {
                 ProgramMessage { watched, writes, sources, ..empty() }
@@ -148,6 +165,7 @@ impl Program {
             is_time_limited,
             key_to_claim,
             write_quorum,
+            whole_database_commands,
         } = ProgramMessage::decode(encoded)?;
         if let Some(key) = key_to_claim {
             return Ok(Self::Claim(key));
@@ -161,7 +179,11 @@ impl Program {
             None if !(writes.is_empty() && sources.is_empty()) => {
                 Self::Writes(Writes { watched, writes, sources })
             }
-            None => Self::Commands(Commands { watched, commands, user, is_time_limited, options }),
+            None => {
+                let uses_whole_database = !whole_database_commands.is_empty();
+                let commands = if uses_whole_database { whole_database_commands } else { commands };
+                Self::Commands(Commands { watched, commands, user, is_time_limited, uses_whole_database, options })
+            }
         })
     }
 }
@@ -198,6 +220,16 @@ impl From<RunOptions> for ProgramMessage {
 mod tests {
     use super::*;
 
+    /// An older leader would otherwise commit the other commands, and fail those on the whole database.
+    #[test]
+    fn older_leader_finds_no_commands_in_a_program_that_uses_a_whole_database() {
+        let commands = vec![Command { arguments: vec![Bytes::from_static(b"dbsize")], database: 0 }];
+        let program = Program::Commands(Commands { commands, uses_whole_database: true, ..Commands::default() });
+        let encoded = program.clone().encode();
+        assert_eq!(ProgramMessage::decode(encoded.clone()).unwrap().commands, []);
+        assert_eq!(Program::decode(encoded), Ok(program));
+    }
+
     /// The expected bytes follow from the field numbers that all releases use.
     #[test]
     fn every_kind_keeps_its_encoding() {
@@ -209,6 +241,7 @@ mod tests {
             commands: vec![Command { arguments: vec![key.clone()], database: 0 }],
             user: String::from("u"),
             is_time_limited: true,
+            uses_whole_database: false,
             options: RunOptions { protocol: 3, multi_slot: true, seed: 1, listings, ..RunOptions::default() },
         };
         let writes = vec![ObjectWrite { key: key.clone(), object: Bytes::new() }];

@@ -4,9 +4,10 @@
 //!
 //! A transaction may access a key that is not in the snapshot. The key then appears to be missing, and execution continues
 //! speculatively, only to discover which other keys are needed. The results are discarded, and the transaction runs again once
-//! those keys have been read. The same applies to a *listing*: the result of a `KEYS` or `SCAN`.
+//! those keys have been read. The same applies to a *listing*: the result of a command such as `KEYS` or `DBSIZE`.
 
 mod events;
+mod flush;
 mod listings;
 mod missing_keys;
 
@@ -17,11 +18,13 @@ use crate::broker::events::KeyEvent;
 use crate::clients::memory::Memory;
 use crate::collections::{is_page, name_of};
 use crate::config::Limits;
+use crate::database::Database;
 use crate::protocol::error::CommandError;
 use crate::store::{
     Causality, CommandStore, Consistency, KeyValue, ObjectBounds, Objects, RequestError, Snapshot,
     WRITTEN_BYTES_MAX, Write, Written, writes_too_large,
 };
+use crate::users::user::User;
 use async_trait::async_trait;
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
@@ -82,8 +85,10 @@ struct State {
     write_context: WriteContext,
     /// The listings that earlier runs of the transaction requested, with their keys.
     listings: Vec<Listing>,
-    /// Whether the transaction has executed a SCAN.
+    /// Whether a script has executed a SCAN.
     has_scanned: bool,
+    /// If set, listings include only the keys that this user may read.
+    user: Option<Arc<User>>,
     /// The hash slot of all keys. `None` if there are no keys yet, or if they may be in several slots.
     slot: Option<u16>,
     /// Whether the transaction may access keys of any slot.
@@ -127,6 +132,8 @@ pub(crate) struct ProgramEffects {
     pub(crate) events: Vec<KeyEvent>,
     /// The changed keys with their objects, in the order of their first writes. Empty until the transaction ends.
     pub(crate) writes: Vec<(Bytes, Object)>,
+    /// The databases that it has flushed.
+    pub(crate) flushed: BTreeSet<Database>,
 }
 
 impl SnapshotStore {
@@ -152,6 +159,7 @@ impl SnapshotStore {
             field_bytes: 0,
             listings,
             has_scanned: false,
+            user: None,
             written: BTreeSet::new(),
             write_order: Vec::new(),
             written_bytes: 0,

@@ -111,7 +111,7 @@ async fn oversized_exec_on_one_slot_is_divided_only_if_it_sets_many_bits_and_is_
     use CrossSlotTransactions::{Atomic, Batch, Refuse};
     for (setting, commands, is_watched, counter, is_divided) in [
         (Atomic, 65, false, None, true),
-        (Atomic, 65, false, Some("b"), true),
+        (Atomic, 65, false, Some("b"), false),
         (Atomic, 65, false, Some("a"), false),
         (Batch, 65, false, None, true),
         (Atomic, 64, false, None, false),
@@ -155,7 +155,7 @@ async fn script_that_never_finds_its_keys_gets_a_permanent_error() {
 }
 
 #[tokio::test]
-async fn oversized_exec_runs_slot_by_slot_only_if_it_is_large_and_not_watched() {
+async fn oversized_exec_fails_and_writes_nothing() {
     let (server, mut connection) = start(DATA_LEVEL_CLAIMS, None).await;
     connection.setrange::<_, _, ()>("source", 7_000_000, "x").await.unwrap();
     // Small requests with large writes, and further commands that make the `EXEC` large.
@@ -168,9 +168,12 @@ async fn oversized_exec_runs_slot_by_slot_only_if_it_is_large_and_not_watched() 
         exec
     };
     let five_slots = ["a", "b", "c", "d", "e"];
-    for (keys, further_commands, is_watched) in
-        [(&five_slots[..], 0, false), (&five_slots, 64, true), (&["a", "{a}2", "{a}3", "b"], 0, false)]
-    {
+    for (keys, further_commands, is_watched) in [
+        (&five_slots[..], 0, false),
+        (&five_slots, 64, false),
+        (&five_slots, 64, true),
+        (&["a", "{a}2", "{a}3", "b"], 0, false),
+    ] {
         if is_watched {
             cmd("WATCH").arg("a").exec_async(&mut connection).await.unwrap();
         }
@@ -181,16 +184,10 @@ async fn oversized_exec_runs_slot_by_slot_only_if_it_is_large_and_not_watched() 
     server.store.transactions.store(0, SeqCst);
     assert_eq!(exec(&five_slots[..3], 0).query_async(&mut connection).await, Ok((vec![7_000_001; 3],)));
     assert_eq!(server.store.transactions.load(SeqCst), 1);
-    connection.del::<_, ()>(&five_slots).await.unwrap();
-    assert_eq!(exec(&five_slots, 64).query_async(&mut connection).await, Ok((vec![7_000_001; 5 + 64],)));
-    // Until the data level is raised, a small `EXEC` is split too.
-    let (_server, mut connection) = start(DATA_LEVEL_ATOMIC, None).await;
-    connection.setrange::<_, _, ()>("source", 7_000_000, "x").await.unwrap();
-    assert_eq!(exec(&five_slots, 0).query_async(&mut connection).await, Ok((vec![7_000_001; 5],)));
 }
 
 #[tokio::test]
-async fn oversized_exec_of_scripts_without_declared_keys_also_succeeds() {
+async fn exec_of_scripts_without_declared_keys_may_write_more_than_one_slot_can() {
     let (_server, mut connection) = start(DATA_LEVEL_ATOMIC, None).await;
     let mut large = pipe();
     for key in ["a", "b", "c"] {
@@ -200,15 +197,13 @@ async fn oversized_exec_of_scripts_without_declared_keys_also_succeeds() {
 }
 
 #[tokio::test]
-async fn a_bulk_exec_that_executes_for_too_long_is_split() {
-    const BUSY: &str = "while os.clock() < 0.05 do end return redis.call('INCR', KEYS[1])";
+async fn exec_that_executes_for_longer_than_a_script_may_is_one_transaction() {
+    const BUSY: &str = "while os.clock() < 0.02 do end return redis.call('INCR', KEYS[1])";
     let (server, mut connection) = start(DATA_LEVEL_ATOMIC, None).await;
-    let mut bulk = pipe();
-    // An `EXEC` may be split if it has more than 64 commands and exceeds the time limit, which is three seconds on a busy CPU.
-    (0..65).for_each(|key| _ = bulk.atomic().cmd("EVAL").arg(BUSY).arg(1).arg(key));
-    assert_eq!(bulk.query_async(&mut connection).await, Ok(vec![1; 65]));
-    // One abandoned attempt at the whole `EXEC`, and then one transaction for each script.
-    assert_eq!(server.store.transactions.load(SeqCst), 1 + 65);
+    let mut large = pipe();
+    (0..65).for_each(|key| _ = large.atomic().cmd("EVAL").arg(BUSY).arg(1).arg(key));
+    assert_eq!(large.query_async(&mut connection).await, Ok(vec![1; 65]));
+    assert_eq!(server.store.transactions.load(SeqCst), 1);
 }
 
 /// Below data level 5, commands on watched slots normally execute first. `SORT` must keep its place in the `EXEC`, because `BY` reads
@@ -282,7 +277,7 @@ async fn a_blocking_pop_writes_only_the_slot_of_the_first_key_with_an_element() 
 #[tokio::test]
 async fn exec_that_fails_midway_says_that_parts_took_effect() {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
-    let (server, _) = start(DATA_LEVEL_ATOMIC, None).await;
+    let (server, _) = start(DATA_LEVEL_ATOMIC, Some(CrossSlotTransactions::Batch)).await;
     let (mut client, mut replies) = (TcpStream::connect(server.address).await.unwrap(), String::new());
     server.store.read_only_slots.lock().unwrap().insert(slot(b"b"));
     client.write_all(b"MULTI\r\nRPUSH a 1\r\nRPUSH b 1\r\nKEYS *\r\nEXEC\r\nQUIT\r\n").await.unwrap();

@@ -19,6 +19,7 @@ mod field_expiry;
 mod functions;
 mod json;
 mod libraries;
+mod listings;
 mod long_replies;
 mod memory;
 mod memory_limits;

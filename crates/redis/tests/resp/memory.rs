@@ -353,7 +353,10 @@ impl KeyValue for MemoryStore {
                         return Err(RequestError::Storage(String::from("parts of a collection are missing")));
                     }
                     ProgramOutcome::NeedsKeys(more) => wanted.extend(more),
-                    ProgramOutcome::Done { reply, writes } => {
+                    ProgramOutcome::Done { reply, writes, flushed } => {
+                        for database in flushed {
+                            all_objects.retain(|key, _| Database::of_key(&key[TOKEN_BYTES..]) != database);
+                        }
                         let newest = writes.iter().filter_map(|(_, object)| object.max_timestamp()).max();
                         self.last_timestamp.fetch_max(newest.unwrap_or_default().0, SeqCst);
                         all_objects
@@ -483,15 +486,6 @@ impl KeyValue for MemoryStore {
 
     async fn flush(&self, _: Option<Database>) -> Result<bool, RequestError> {
         Ok(false)
-    }
-
-    async fn read_atomically(
-        &self,
-        keys: Vec<Bytes>,
-        program: Bytes,
-        options: Consistency,
-    ) -> Result<Bytes, RequestError> {
-        self.transact(keys, program, options).await
     }
 
     fn join_wait_queues(&self, _: &[AwaitedKey], _: WaitPosition) -> Option<BoxFuture<'static, ()>> {

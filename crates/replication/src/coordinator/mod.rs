@@ -5,7 +5,7 @@
 //! * A write is coordinated by this node if it is a replica of the key (`put`), and is otherwise forwarded to the first reachable
 //!   replica. That replica also coordinates all deletions (`delete`). `put_all` writes several keys, as for `MSET`.
 //! * A read queries replicas until r have responded, and repairs those that are stale (`get`).
-//! * `scan` lists the keys of a partition, `occupied` finds the hash slots that contain keys, and `flush` implements `FLUSHDB`.
+//! * `scan` lists the keys of a partition, and `occupied` finds the hash slots that contain keys.
 //! * `handlers` serves the requests of other nodes.
 //!
 //! Only a few cases involve [`Transactions`]: a write of a key that a transaction has written or claimed (`claimed`), the lock that a
@@ -13,7 +13,6 @@
 
 mod claimed;
 mod delete;
-mod flush;
 mod get;
 mod handlers;
 mod occupied;

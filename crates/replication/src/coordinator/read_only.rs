@@ -6,12 +6,13 @@
 //! the same objects, all keys had those values at one moment between the passes.
 
 use super::Coordinator;
-use crate::transactions::RerunBudget;
+use crate::transactions::{RerunBudget, extra_timeout};
 use annulus_store::{Consistency, ProgramOutcome, READ_SET_BYTES_MAX, RequestError, Snapshot, placeholder_actor};
 use bytes::Bytes;
 use dynamo::object::Object;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use tokio::time::timeout;
 
 /// Maximum number of keys that are read concurrently.
 const CONCURRENT_READS_MAX: usize = 64;
@@ -21,6 +22,13 @@ impl Coordinator {
     /// keys have changed, because it writes, or because it reads too much or needs too many reruns.
     pub async fn run_without_locks(&self, keys: &[Bytes], program: &Bytes) -> Result<Option<Bytes>, RequestError> {
         self.transactions.check_transaction(keys)?;
+        let time_limit = self.quorum.limits.request_timeout + extra_timeout(keys.len());
+        timeout(time_limit, self.read_twice(keys, program))
+            .await
+            .map_err(|_| RequestError::TimedOut(time_limit))?
+    }
+
+    async fn read_twice(&self, keys: &[Bytes], program: &Bytes) -> Result<Option<Bytes>, RequestError> {
         let replica = &self.quorum.replica;
         // Delays the collection of tombstones until this function returns.
         let _guard = replica.grace_period_guard();
@@ -51,7 +59,9 @@ impl Coordinator {
             // `slot: None` means that the program is not confined to one hash slot.
             let snapshot = Snapshot { objects: objects.clone(), slot: None, write_context };
             match self.transactions.programs.run_on_snapshot(program, snapshot).await? {
-                ProgramOutcome::Done { reply, writes } if writes.is_empty() => break reply,
+                ProgramOutcome::Done { reply, writes, flushed } if writes.is_empty() && flushed.is_empty() => {
+                    break reply;
+                }
                 ProgramOutcome::Done { .. } => return Ok(None),
                 ProgramOutcome::NeedsKeys(missing) => unread = missing,
             }
@@ -59,6 +69,8 @@ impl Coordinator {
                 return Ok(None);
             }
         };
+        // The first pass may have found the writes of a transaction whose flush has yet to arrive.
+        replica.flushes.announced.wait_for_exclusive(None).await;
         // Second pass: check that no object has changed.
         let first_pass: Vec<(&Bytes, &Object)> = objects.iter().collect();
         for chunk in first_pass.chunks(CONCURRENT_READS_MAX) {

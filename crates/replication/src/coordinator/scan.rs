@@ -80,7 +80,7 @@ impl Coordinator {
             return Err(RequestError::Invalid(format!("there is no partition {partition}")));
         };
         // Learn from peers about any `FLUSHDB` or `FLUSHALL` that this node has missed.
-        self.catch_up_on_flushes(installed).await;
+        self.quorum.catch_up_on_flushes(installed).await;
         let needed = read_quorum_size(installed, &placement.preference, options);
         let read = |member: MemberIndex| {
             let page = self.scan_replica(installed, member, partition, after.clone(), items_max, filter);

@@ -91,6 +91,7 @@ pub(super) fn handshake_frame(ring: &RingState, receiver: Uuid) -> Frame {
         supports_leaving_runs: true,
         supports_marks: true,
         supports_figures: true,
+        supports_cancellation: true,
         run: ring.run(),
         uptime_ms: ring.uptime().as_millis() as u64,
     };

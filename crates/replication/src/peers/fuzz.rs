@@ -44,6 +44,8 @@ fn random_bytes(rng: &mut FuzzRng) -> Bytes {
 fn random_transaction(rng: &mut FuzzRng) -> Transact {
     Transact {
         may_relay: rng.one_in(2),
+        large_since_ms: rng.number(),
+        is_cancellable: rng.one_in(2),
         keys: vec![random_bytes(rng); 2],
         program: random_bytes(rng),
         change: rng.one_in(2).then(|| random_bytes(rng)),
@@ -188,6 +190,7 @@ fn random_frame(rng: &mut FuzzRng) -> Frame {
             supports_leaving_runs: rng.one_in(2),
             supports_marks: rng.one_in(2),
             supports_figures: rng.one_in(2),
+            supports_cancellation: rng.one_in(2),
             run: rng.one_in(2).into(),
             uptime_ms: rng.one_in(2).into(),
         }),

@@ -111,6 +111,7 @@ fn describe(operation: &Operation) -> Description {
             let work_bytes = transact.program.len() + length(&transact.change);
             (Waits, Other, Nothing, key_bytes + work_bytes + transact.acknowledged.len() * 24)
         }
+        Op::CancelTransaction(_) => (Prompt, Other, Flag(|hello| hello.supports_cancellation), SMALL_BYTES),
         Op::Paxos(paxos) => {
             let saved_bytes = (paxos.saved_bytes as usize).min(FRAME_BYTES_MAX);
             (Prompt, Write, Nothing, paxos.message.len() + saved_bytes)

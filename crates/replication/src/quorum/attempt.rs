@@ -78,14 +78,34 @@ impl From<ReplicaError> for AttemptError {
 
 impl QuorumClient {
     /// Executes a request, and retries it after each retryable error until the request timeout expires.
-    pub(crate) async fn retry_on_new_ring<T, F>(&self, attempt: impl Fn() -> F) -> Result<T, RequestError>
+    pub(crate) fn retry_on_new_ring<T, F>(
+        &self,
+        attempt: impl Fn() -> F,
+    ) -> impl Future<Output = Result<T, RequestError>>
     where
         F: Future<Output = Result<T, AttemptError>>,
     {
-        let time_limit = self.limits.request_timeout;
-        let deadline = Instant::now() + time_limit;
+        self.retry_within(self.limits.request_timeout, attempt)
+    }
+
+    /// Like [`Self::retry_on_new_ring`], with another timeout. It starts again after an attempt that has outlasted it. Only a leader
+    /// can allow that, for a transaction that has waited for a long one.
+    pub(crate) async fn retry_within<T, F>(
+        &self,
+        time_limit: Duration,
+        attempt: impl Fn() -> F,
+    ) -> Result<T, RequestError>
+    where
+        F: Future<Output = Result<T, AttemptError>>,
+    {
+        let mut started = Instant::now();
+        let mut deadline = started + time_limit;
         loop {
-            match attempt().await {
+            let result = attempt().await;
+            if result.is_err() && started.elapsed() > time_limit {
+                deadline = Instant::now() + time_limit;
+            }
+            match result {
                 Ok(result) => return Ok(result),
                 Err(AttemptError::Request(error)) => return Err(error),
                 Err(AttemptError::ReplyNotStored) => return Err(reply_not_stored()),
@@ -96,7 +116,8 @@ impl QuorumClient {
                     tokio::time::sleep(RETRY_DELAY).await;
                 }
             }
-            if Instant::now() >= deadline {
+            started = Instant::now();
+            if started >= deadline {
                 return Err(RequestError::TimedOut(time_limit));
             }
         }

@@ -3,10 +3,12 @@
 //! `replicate` sends an object to its replicas until a write quorum has stored it, with hints for those that are down. `forward` passes a
 //! request to a replica, `attempt` retries it, and `failover` stops it from waiting for a sick replica. `timestamps` keeps a retried
 //! write from taking effect twice. `read_leases` requests, grants and revokes the leases that allow reads without a quorum.
+//! `flush` implements `FLUSHDB`.
 
 pub(crate) mod attempt;
 pub(crate) mod codec;
 mod failover;
+pub(crate) mod flush;
 pub(crate) mod forward;
 pub(crate) mod join;
 mod lease_predictor;

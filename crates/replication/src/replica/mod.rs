@@ -49,6 +49,7 @@ mod timestamps;
 pub use acceptor::Acceptor;
 pub use data::{CoordinatedWrite, LocalRead, ObjectStore, OnTransactionalKey};
 pub use error::{ReplicaError, durable};
+pub(crate) use flush::Announcement;
 pub use flush::{FlushVersion, Flushes};
 pub use grace_period::{GracePeriod, OperationGuard};
 pub use hints::{HintPage, Hints, StoredHint};

@@ -32,7 +32,7 @@ const SICK_DISK_SCORE: u32 = 16_384;
 const THREAD_WAIT_TOLERATED: Duration = Duration::from_millis(30);
 
 /// The kinds of blocking work. Each kind has its own thread pool, so that it cannot delay the others.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Work {
     /// Reads of single keys.
     Lookup,

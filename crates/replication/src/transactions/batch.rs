@@ -15,15 +15,16 @@ use super::exactly_once::{is_abandoned, reply_without_executing};
 use super::home::Locks;
 use super::leader::{Leader, Leadership};
 use super::placement::SlotPlacement;
-use super::request::{OTHER_SLOTS_MAX, QueuedTransaction, Reply};
+use super::request::{QueuedTransaction, Reply};
 use super::run::{ReadFrom, Run};
-use super::{Body, Transactions, extra_timeout, uncertain};
+use super::{Body, Transactions, unavailable};
 use crate::invariant::Invariant;
 use crate::quorum::attempt::AttemptError;
+use crate::quorum::flush::AnnouncedFlush;
 use crate::replica::{FlushVersion, ReplicaError};
 use crate::storage::Work;
 use annulus_proto::v1::attempt::Outcome;
-use annulus_store::{Objects, ProgramOutcome, RequestError, Snapshot};
+use annulus_store::{OTHER_SLOTS_MAX, Objects, ProgramOutcome, RequestError, Snapshot, is_commit_record};
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
 use dynamo::object::{Actor, Change, Object};
@@ -56,6 +57,8 @@ pub(super) struct Batch {
     pub(super) needs_quorum_read: bool,
     /// The batch's proposal, while its outcome is unknown. If the leader loses its ballot, the proposal may still have been decided.
     pub(super) proposed: Option<PendingProposal>,
+    /// The flush that must follow if its writes are decided.
+    pub(super) flush: Option<Box<AnnouncedFlush>>,
     /// Number of times that another leader has preempted its ballot.
     pub(super) preemptions: u32,
 }
@@ -92,29 +95,41 @@ impl Transactions {
         if let Some(proposed) = &batch.proposed {
             let objects = leader.read(proposed.written.iter().map(|(key, _)| key.clone()).collect()).await?;
             let is_decided = proposed.is_included_in(&objects);
+            if is_decided && proposed.needs_more_than_quorum {
+                // The proposal remains, so the clients get an unknown outcome.
+                return Err(unavailable("too few replicas responded").into());
+            }
             if let Some(proposed) = batch.proposed.take().filter(|_| is_decided) {
-                if proposed.needs_more_than_quorum {
-                    return Err(uncertain("too few replicas responded").into());
-                }
                 leader.keep_ballot();
                 return Ok(proposed.replies);
             }
             // The proposal was not decided, so the batch must run again. If the slot has moved away, another node must run it.
+            batch.cancel_commit();
             if !placement.is_serving {
                 return Err(AttemptError::Retry.into());
             }
         }
         // Wait for any `FLUSHDB` in progress on these keys, because it would force the batch to run again.
         let flush_version = self.quorum.replica.flushes.wait_for_announced(batch.keys()).await;
-        let run = match self.compute_writes(&mut leader, batch, locks).await {
+        let mut run = match self.compute_writes(&mut leader, batch, locks).await {
             Err(blocked @ BallotError::Blocked(_)) => {
                 leader.keep_ballot();
                 return Err(blocked);
             }
             run => run?,
         };
+        if !run.flushed.is_empty() {
+            batch.flush = Some(Box::new(Box::pin(self.announce_flush(&mut run, leader.actor(), locks)).await?));
+        }
         if run.written.is_empty() && run.receipts.is_empty() {
             leader.keep_ballot();
+            // Reads in several slots are consistent only if no flush lies between them.
+            if !locks.is_empty() && run.copies.is_flushed_since(flush_version) {
+                return Err(BallotError::Flushed);
+            }
+            if batch.flush.is_some() {
+                batch.begin_commit(&run.replies)?;
+            }
             return Ok(run.replies);
         }
         self.commit(leader, batch, locks, run, flush_version).await
@@ -150,6 +165,8 @@ impl Transactions {
         let to_item =
             |(key, object): (Bytes, Object)| Item { key: Bytes::copy_from_slice(&key), object: object.encode() };
         match condition {
+            // Intents that are aborted cost more than those that commit.
+            Some(_) if batch.is_withdrawn(&replies) => return Err(BallotError::Abandoned),
             Some(condition) => {
                 let prepared = Box::pin(locks.prepare(
                     other_writes.into_iter().map(to_item).collect(),
@@ -161,12 +178,11 @@ impl Transactions {
             None if other_writes.is_empty() => {}
             None => return Err(RequestError::Invalid(Invariant::WrittenSlotsAreLocked.fail().to_string()).into()),
         }
-        // This node may have been paused since the transactions executed.
-        if batch.requests.iter().zip(&replies).any(is_abandoned) {
-            return Err(BallotError::Abandoned);
-        }
-        let written =
-            home_writes.iter().map(|(key, object)| (key.clone(), object.progress_of(ballot.actor))).collect();
+        batch.begin_commit(&replies)?;
+        // An announced flush blocks reads of the other keys, and the commit record suffices to find the outcome.
+        let is_evidence = |key: &Bytes| batch.flush.is_none() || condition.is_none() || is_commit_record(key);
+        let written = home_writes.iter().filter(|(key, _)| is_evidence(key));
+        let written = written.map(|(key, object)| (key.clone(), object.progress_of(ballot.actor))).collect();
         let required_acks = leader.acks_above_quorum(required_acks);
         batch.proposed =
             Some(PendingProposal { ballot, written, replies, needs_more_than_quorum: required_acks.is_some() });
@@ -294,24 +310,25 @@ impl Transactions {
                     }
                 }
                 Body::Program(program) => {
-                    let deadline = request.deadline + extra_timeout(request.other_slots.len());
-                    // A transaction that has discovered keys has done part of its work, and may use all its remaining time.
+                    let program = program.clone();
                     let is_rerun = discovery.is_some();
-                    let latest_start = if is_rerun { deadline } else { self.programs.latest_start(deadline) };
-                    match self.run_program(run, program, actor, latest_start).await? {
+                    match self.run_program(execution, request, &program, is_rerun).await? {
                         Ok(outcome) => outcome,
                         Err(error) => return Ok(Err(error.into())),
                     }
                 }
             };
             let missing = match outcome {
-                ProgramOutcome::Done { reply, writes } => {
-                    return Ok(run.complete(&request.transaction.delivery, reply, writes).map_err(Into::into));
+                ProgramOutcome::Done { reply, writes, flushed } => {
+                    if !flushed.is_empty() {
+                        execution.check_may_flush(request)?;
+                    }
+                    let completed = execution.run.complete(&request.transaction.delivery, reply, writes, flushed);
+                    return Ok(completed.map_err(Into::into));
                 }
                 ProgramOutcome::NeedsKeys(missing) => missing,
             };
-            let home = execution.locks.home();
-            let discovery = discovery.get_or_insert_with(|| Discovery::new(self, home, request));
+            let discovery = discovery.get_or_insert_with(|| Discovery::new(self, request));
             match Box::pin(discovery.prepare_rerun(execution, request, missing)).await {
                 Ok(()) => {}
                 Err(DiscoveryError::Transaction(error)) => return Ok(Err(error.into())),
@@ -324,14 +341,16 @@ impl Transactions {
     /// or if it needs a page whose read could block on the disk. (Programs read the pages of large collections on
     /// demand.)
     ///
-    /// Returns the inner error if a rerun needs a thread, and none is free by `latest_start`.
+    /// Returns the inner error if a rerun needs a thread, and none is free in time. `is_rerun` means that the transaction has
+    /// discovered keys. It has then done part of its work, and may use all its remaining time.
     async fn run_program(
         &self,
-        run: &mut Run,
+        Execution { leader, locks, run, .. }: &mut Execution<'_, '_, '_>,
+        request: &mut QueuedTransaction,
         program: &Bytes,
-        actor: Actor,
-        latest_start: Instant,
+        is_rerun: bool,
     ) -> Result<Result<ProgramOutcome, RequestError>, BallotError> {
+        let actor = leader.actor();
         let replica = &self.quorum.replica;
         let copies = &run.copies;
         let queued_ms = replica.clock.now_ms();
@@ -353,10 +372,17 @@ impl Transactions {
             Some(outcome) => return Ok(Ok(outcome)),
             None => self.programs.kind_of_long(program),
         };
+        let deadline = request.full_deadline();
+        let latest_start = if is_rerun { deadline } else { self.programs.latest_start(deadline) };
         let thread = match self.programs.wait_for_thread(work, latest_start).await {
             Ok(thread) => thread,
             Err(error) => return Ok(Err(error)),
         };
+        // Unlike a script, commands on many elements have no time limit that fits into the request timeout.
+        if work == Work::LongCommands {
+            request.is_large = true;
+            locks.make_large();
+        }
         let snapshot = current_snapshot()?;
         copies.begin_program(DiskReads::Blocking);
         Ok(Ok(self.programs.run_on_thread(thread, program, snapshot).await))
@@ -384,17 +410,41 @@ impl Transactions {
         );
         let (after, outcome) = changed?;
         let writes = after.map(|after| (key.clone(), after)).into_iter().collect();
-        Ok(ProgramOutcome::Done { reply: outcome.encode(), writes })
+        Ok(ProgramOutcome::done(outcome.encode(), writes))
     }
 }
 
 impl Batch {
     pub(super) fn new(requests: Vec<QueuedTransaction>, deadline: Instant) -> Self {
-        Self { requests, deadline, needs_quorum_read: false, proposed: None, preemptions: 0 }
+        Self { requests, deadline, needs_quorum_read: false, proposed: None, flush: None, preemptions: 0 }
     }
 
     fn keys(&self) -> impl Iterator<Item = &Bytes> + Clone {
         self.requests.iter().flat_map(|request| &request.keys)
+    }
+
+    /// Whether a transaction that has executed, with one of these replies, has been withdrawn since.
+    fn is_withdrawn(&self, replies: &[Reply]) -> bool {
+        self.requests.iter().zip(replies).any(|(request, reply)| reply.is_ok() && request.ticket.is_withdrawn())
+    }
+
+    /// Prevents the withdrawal of the transactions that have executed. Fails if one of them must not commit any more.
+    fn begin_commit(&self, replies: &[Reply]) -> Result<(), BallotError> {
+        if self.flush.as_ref().is_some_and(|flush| Instant::now() > flush.commit_by) {
+            return Err(BallotError::Flushed);
+        }
+        let mut executed = self.requests.iter().zip(replies).filter(|(_, reply)| reply.is_ok());
+        // This node may have been paused since the transactions executed.
+        match executed.all(|(request, _)| !is_abandoned(request) && request.ticket.try_commit()) {
+            true => Ok(()),
+            false => Err(BallotError::Abandoned),
+        }
+    }
+
+    /// Records that no proposal of the batch can be decided.
+    pub(super) fn cancel_commit(&mut self) {
+        self.flush = None;
+        self.requests.iter().for_each(|request| request.ticket.cancel_commit());
     }
 
     /// Whether the batch may have been decided despite a failure, and the next ballot can find out.

@@ -5,16 +5,22 @@
 //! for their cost, as in a linked list, the leader starts a [waiting run](super::waiting_run) instead. That run is stopped once it
 //! has cost about as much as a rerun, because the remaining keys may be independent. The total work is linear in the number of keys.
 //!
+//! The reruns of a large transaction may take long although it has few keys, as with thousands of commands on a few collections. If
+//! they take longer than reading their keys one at a time, a waiting run finds all remaining keys.
+//!
 //! Other transactions wait for the slots that the program has locked, so a program that cannot finish is stopped before they time out.
 
 use super::copies::DiskReads;
 use super::error::{BallotError, Blocked};
 use super::home::Locks;
 use super::leader::Leader;
-use super::request::{DiscoveryTime, OTHER_SLOTS_MAX, QueuedTransaction};
+use super::request::{QueuedTransaction, extra_time, is_long};
 use super::run::Run;
-use super::{Body, KEYS_MAX, Transactions, extra_timeout, slot_is_busy, too_many_keys};
-use annulus_store::{PageKey, READ_SET_BYTES_MAX, RequestError, Snapshot, read_set_too_large, reads_too_slow};
+use super::{Body, Transactions, slot_is_busy};
+use annulus_store::{
+    OTHER_SLOTS_MAX, PageKey, READ_SET_BYTES_MAX, RequestError, Snapshot, TRANSACTION_KEYS_MAX,
+    read_set_too_large, reads_too_slow, too_many_keys,
+};
 use bytes::Bytes;
 use dynamo::token::slot;
 use std::time::Duration;
@@ -32,6 +38,12 @@ const DIVERGENCES_MAX: u32 = 64;
 const WAITING_KEYS_MIN: usize = 512;
 /// For the limit on the keys of a waiting run, a read in another slot counts as this many keys.
 const KEYS_PER_ROUND_TRIP: usize = 8;
+
+/// The assumed time of a read in a waiting run.
+const ROUND_TRIP: Duration = Duration::from_millis(1);
+/// Number of runs of a large transaction that may take longer than a round trip for each key that they find. The upper levels of a
+/// collection's tree have few pages, but lead to many.
+const COSTLY_RUNS_MAX: u32 = 2;
 
 /// Limits the work that the reruns of a program repeat to a multiple of its number of keys.
 #[derive(Default)]
@@ -80,23 +92,27 @@ pub(super) struct Discovery<'a> {
     /// Total size of their values in the home slot.
     home_bytes: usize,
     reruns: RerunBudget,
-    time: DiscoveryTime,
+    /// When the latest run started.
+    run_started: Instant,
+    costly_runs: u32,
+    /// When the transaction first lacked keys, in any attempt.
+    first_started: Instant,
     /// Whether a complete waiting run has preceded the latest run.
     has_waited: bool,
 }
 
 impl<'a> Discovery<'a> {
-    pub(super) fn new(transactions: &'a Transactions, home: u16, request: &mut QueuedTransaction) -> Self {
+    pub(super) fn new(transactions: &'a Transactions, request: &mut QueuedTransaction) -> Self {
         let started = Instant::now();
-        let margin = transactions.quorum.limits.request_timeout / 10;
-        let earliest_deadline = transactions.busy_until(home).map_or(request.deadline, |timeout| timeout - margin);
         Self {
             transactions,
             started,
             key_count: request.keys.len(),
             home_bytes: request.home_bytes,
             reruns: RerunBudget::default(),
-            time: *request.discovery.time.get_or_insert(DiscoveryTime { started, earliest_deadline }),
+            run_started: started,
+            costly_runs: 0,
+            first_started: *request.discovery.started.get_or_insert(started),
             has_waited: false,
         }
     }
@@ -112,21 +128,27 @@ impl<'a> Discovery<'a> {
         if request.discovery.divergences > DIVERGENCES_MAX {
             return Err(execution.give_up(keys_keep_changing()));
         }
-        let may_rerun = self.reruns.try_spend(self.key_count, &missing);
+        let reading_time = ROUND_TRIP.saturating_mul(missing.len().try_into().unwrap_or(u32::MAX));
+        self.costly_runs += u32::from(request.is_large && self.run_started.elapsed() > reading_time);
+        let is_costly = self.costly_runs > COSTLY_RUNS_MAX;
+        let may_rerun = self.reruns.try_spend(self.key_count, &missing) && !is_costly;
         self.read(execution, request, missing).await?;
-        if may_rerun {
-            return Ok(());
+        if !may_rerun {
+            execution.require_own_batch(request)?;
+            self.check_waiting_deadline(execution, request)?;
+            let keys_max = if is_costly { usize::MAX } else { self.key_count.max(WAITING_KEYS_MIN) };
+            self.read_for_waiting_run(execution, request, keys_max).await?;
         }
-        execution.require_own_batch(request)?;
-        self.check_waiting_deadline(execution, request)?;
-        self.read_for_waiting_run(execution, request).await
+        self.run_started = Instant::now();
+        Ok(())
     }
 
-    /// Starts a waiting run, and reads the keys that it requests. Does nothing if no thread is free.
+    /// Starts a waiting run, and reads up to `keys_left` of the keys that it requests. Does nothing if no thread is free.
     async fn read_for_waiting_run(
         &mut self,
         execution: &mut Execution<'_, '_, '_>,
         request: &mut QueuedTransaction,
+        mut keys_left: usize,
     ) -> Result<(), DiscoveryError> {
         let Body::Program(program) = &request.transaction.body else { return Ok(()) };
         let Run { copies, clock, newest_timestamp, .. } = &mut *execution.run;
@@ -138,7 +160,6 @@ impl<'a> Discovery<'a> {
         let Some(mut waiting_run) = self.transactions.programs.start_waiting_run(program, snapshot) else {
             return Ok(());
         };
-        let mut keys_left = self.key_count.max(WAITING_KEYS_MIN);
         while keys_left > 0 {
             let Some(missing) = waiting_run.resume().await else {
                 self.has_waited = true;
@@ -196,7 +217,7 @@ impl<'a> Discovery<'a> {
         execution: &Execution<'_, '_, '_>,
         request: &QueuedTransaction,
     ) -> Result<(), DiscoveryError> {
-        if Instant::now() < self.deadline(request, request.other_slots.len()) {
+        if Instant::now() < deadline(request, request.other_slots.len()) {
             return Ok(());
         }
         Err(self.time_out(execution, reads_too_slow(self.transactions.quorum.limits.request_timeout)))
@@ -211,23 +232,16 @@ impl<'a> Discovery<'a> {
         request: &QueuedTransaction,
     ) -> Result<(), DiscoveryError> {
         let slots = request.other_slots.len().saturating_sub(request.discovery.waited_slots);
-        if Instant::now() < self.deadline(request, slots) - self.transactions.quorum.limits.request_timeout / 10 {
+        if Instant::now() < deadline(request, slots) - self.transactions.quorum.limits.request_timeout / 10 {
             return Ok(());
         }
         Err(self.time_out(execution, too_many_dependent_reads()))
     }
 
-    /// Returns a time shortly before the client's timeout, given the number of slots that earn extra time.
-    fn deadline(&self, request: &QueuedTransaction, slots: usize) -> Instant {
-        // Only a batch with more than `OTHER_SLOTS_MAX` slots extends the timeouts of its clients.
-        let extra_time = if slots > OTHER_SLOTS_MAX { extra_timeout(slots) } else { Duration::ZERO };
-        self.time.earliest_deadline.max(request.deadline + extra_time)
-    }
-
     /// Fails a transaction that has run out of time, normally with `error`. If the transaction has lost much of
     /// its time in the queue, a retry may succeed, so the error says instead that the slot is busy.
     fn time_out(&self, execution: &Execution<'_, '_, '_>, error: RequestError) -> DiscoveryError {
-        let was_queued = self.time.started.elapsed() < self.transactions.quorum.limits.request_timeout * 7 / 10;
+        let was_queued = self.first_started.elapsed() < self.transactions.quorum.limits.request_timeout * 7 / 10;
         execution.give_up(if was_queued { slot_is_busy() } else { error })
     }
 
@@ -237,7 +251,7 @@ impl<'a> Discovery<'a> {
             request.failed_slots.contains(&slot(key)) || self.transactions.quorum.limits.check_key(key).is_err()
         };
         missing.extract_if(missing.len().min(1).., is_unreadable).for_each(drop);
-        missing.truncate(KEYS_MAX.saturating_sub(self.key_count).max(1));
+        missing.truncate(TRANSACTION_KEYS_MAX.saturating_sub(self.key_count).max(1));
         self.transactions.quorum.replica.data.prefetch(missing.iter().filter(|key| slot(key) == home)).await;
         if self.home_bytes_with(home, missing).is_err() {
             missing.truncate(1);
@@ -246,7 +260,7 @@ impl<'a> Discovery<'a> {
 
     /// Returns the size of the transaction's values in the home slot with these further keys, or an error if they exceed a limit.
     fn home_bytes_with(&self, home: u16, keys: &[Bytes]) -> Result<usize, RequestError> {
-        if self.key_count + keys.len() > KEYS_MAX {
+        if self.key_count + keys.len() > TRANSACTION_KEYS_MAX {
             return Err(too_many_keys());
         }
         let bytes = self.home_bytes + self.transactions.check_home_size(home, keys)?;
@@ -262,7 +276,7 @@ impl Execution<'_, '_, '_> {
     /// Ensures that the transaction is alone in its batch. If it is not, marks it to execute alone, and ends the
     /// batch. The other transactions would otherwise wait for this one, and could not be withdrawn if they timed
     /// out.
-    fn require_own_batch(&self, request: &mut QueuedTransaction) -> Result<(), BallotError> {
+    pub(super) fn require_own_batch(&self, request: &mut QueuedTransaction) -> Result<(), BallotError> {
         if self.batch_length == 1 {
             return Ok(());
         }
@@ -289,6 +303,16 @@ impl From<RequestError> for DiscoveryError {
 impl From<BallotError> for DiscoveryError {
     fn from(error: BallotError) -> Self {
         Self::Batch(error)
+    }
+}
+
+/// Returns a time shortly before the client's timeout, given the number of slots that earn extra time.
+fn deadline(request: &QueuedTransaction, slots: usize) -> Instant {
+    // Only a long batch extends the timeouts of its clients.
+    if is_long(request.is_large, slots) {
+        request.deadline + extra_time(request.is_large, slots)
+    } else {
+        request.deadline
     }
 }
 

@@ -11,11 +11,11 @@ pub(super) enum BallotError {
     Preempted,
     /// The leader's copies of the keys differ from those of other replicas, or it lacks a page.
     CopiesDiffer,
-    /// A flush may have removed keys since the batch read them.
+    /// A flush may have removed keys since the batch read them, or the announcement of the batch's own flush is about to expire.
     Flushed,
     /// A value expired while a program waited for a thread. A plain write may have replaced the value before it expired.
     ValueExpired,
-    /// The sender of a transaction has stopped waiting since the transaction executed, so its writes must not be proposed.
+    /// A transaction was withdrawn after it had executed, or its sender has stopped waiting. Its writes must not be proposed.
     Abandoned,
     /// Too many disks are full. `reason` is the error from one of the replicas. `is_accepted` is true if some replica has accepted
     /// the batch, which may then still be decided.

@@ -19,6 +19,7 @@ use dynamo::transaction::{Receipts, Retention, TransactionId};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 
 /// How a transaction has reached a node, and for how long its client waits.
 #[derive(Clone, Default)]
@@ -30,6 +31,8 @@ pub(super) struct Delivery {
     /// No copy of the request starts to execute after this time.
     pub(super) deadline: Option<Instant>,
     pub(super) caller: Caller,
+    /// Set if the client may cancel the transaction.
+    pub(super) cancel: Option<CancellationToken>,
 }
 
 impl Transactions {
@@ -72,13 +75,13 @@ impl Delivery {
 pub(super) fn reply_without_executing(
     request: &QueuedTransaction,
     stored: &Receipts,
-    new: &BTreeMap<TransactionId, Bytes>,
+    new: &BTreeMap<TransactionId, Option<Bytes>>,
     needs_more_than_quorum: bool,
 ) -> Option<Reply> {
     let Delivery { id, deadline, caller, .. } = &request.transaction.delivery;
     if let Some(id) = *id {
         if let Some(reply) = new.get(&id) {
-            return Some(Ok(reply.clone()));
+            return Some(reply.clone().ok_or(AttemptError::ReplyNotStored));
         }
         if let Some(receipt) = stored.get(id) {
             let reply = receipt.reply.clone().filter(|_| !needs_more_than_quorum);
@@ -91,14 +94,14 @@ pub(super) fn reply_without_executing(
     }
     // A receipt expires only after the deadline, so the clock must be read after the receipt was found to be missing.
     let is_late = deadline.is_some_and(|deadline| Instant::now() >= deadline);
-    (is_late || caller.has_given_up() || request.reply_tx.is_closed()).then_some(Err(AttemptError::Retry))
+    (is_late || caller.has_given_up() || !request.is_awaited()).then_some(Err(AttemptError::Retry))
 }
 
-/// Whether a transaction has executed in memory, but its sender has since given up and reported an error. This
-/// applies only to transactions without an ID, because a sender that can resend does not give up in this way.
-pub(super) fn is_abandoned((request, reply): (&QueuedTransaction, &Reply)) -> bool {
+/// Whether the sender of a transaction has given up and reported an error. This applies only to transactions without an ID, because
+/// a sender that can resend does not give up in this way.
+pub(super) fn is_abandoned(request: &QueuedTransaction) -> bool {
     let Delivery { id, caller, .. } = &request.transaction.delivery;
-    id.is_none() && reply.is_ok() && caller.has_given_up()
+    id.is_none() && caller.has_given_up()
 }
 
 fn retention(lifetimes: &Lifetimes) -> Retention {

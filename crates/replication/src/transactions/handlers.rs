@@ -16,7 +16,9 @@ use crate::quorum::replies::reply_when_durable;
 use crate::quorum::timestamps::TimestampFields;
 use crate::ring_state::InstalledRing;
 use annulus_proto::uuid_from;
-use annulus_proto::v1::{Attempt, Coordinated, Failure, PaxosMessage, Stored, Transact, Wait, failure, reply};
+use annulus_proto::v1::{
+    Attempt, Coordinated, Failure, PaxosMessage, Stored, Transact, TransactionId, Wait, failure, reply,
+};
 use annulus_store::RequestError;
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
@@ -26,6 +28,7 @@ use dynamo::transaction::{Answer, CommitCondition, Message};
 use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt};
 use std::sync::Arc;
+use tokio_util::sync::CancellationToken;
 
 impl Transactions {
     /// Handles a Paxos message from the leader of a slot. This node is one of the slot's acceptors.
@@ -114,10 +117,20 @@ impl Transactions {
         message: Transact,
         caller: Caller,
     ) -> BoxFuture<'static, Handled> {
+        // Register before the future is first polled, because the cancellation may be the next request.
+        let id = message.id.filter(|_| message.is_cancellable);
+        let registration = id.map(|id| self.cancellations.register(id_from_message(id)));
         Box::pin(async move {
-            let (Ok(reply) | Err(reply)) = self.transact_for_peer(&installed, message, caller).await;
+            let cancel = registration.as_ref().map(|registration| registration.cancel.clone());
+            let (Ok(reply) | Err(reply)) = self.transact_for_peer(&installed, message, caller, cancel).await;
             Handled::Done(reply)
         })
+    }
+
+    /// Cancels a transaction that another node has forwarded to this node.
+    pub fn handle_cancel(&self, id: TransactionId) -> reply::Result {
+        self.cancellations.cancel(id_from_message(id));
+        reply::Result::Stored(Stored::default())
     }
 
     async fn transact_for_peer(
@@ -125,6 +138,7 @@ impl Transactions {
         installed: &InstalledRing,
         message: Transact,
         caller: Caller,
+        cancel: Option<CancellationToken>,
     ) -> Result<reply::Result, reply::Result> {
         let Transact {
             keys,
@@ -158,7 +172,8 @@ impl Transactions {
         let transaction = Transaction {
             timestamp_mode,
             queue_position,
-            delivery: Delivery { id, is_resent: message.is_resent, deadline, caller },
+            large_since_ms: Some(message.large_since_ms).filter(|&since_ms| since_ms > 0),
+            delivery: Delivery { id, is_resent: message.is_resent, deadline, caller, cancel },
             ..Transaction::new(body, decode_required_acks(required_acks))
         };
         match self.transact_as_leader(installed, keys, transaction, message.may_relay).await {

@@ -8,7 +8,7 @@
 use super::error::Blocked;
 use super::leaders::{is_me, leader_of};
 use super::lock::Age;
-use super::request::{OTHER_SLOTS_MAX, QueuedTransaction};
+use super::request::{QueuedTransaction, extra_time, is_long};
 use super::{Transactions, extra_timeout};
 use crate::invariant::Invariant;
 use crate::peers::{Caller, PeerError};
@@ -17,7 +17,7 @@ use crate::quorum::forward::error_from_failure;
 use annulus_proto::v1::attempt::{Confirm, Lock, Outcome, Prepare, Step};
 use annulus_proto::v1::attempt_reply::slot::Found;
 use annulus_proto::v1::{Attempt, AttemptReply, KeyObject, attempt_reply::Refusal, reply, request::Operation};
-use annulus_store::{READ_SET_BYTES_MAX, read_set_bytes};
+use annulus_store::{OTHER_SLOTS_MAX, READ_SET_BYTES_MAX, read_set_bytes};
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
 use dynamo::object::{Actor, Object};
@@ -54,6 +54,7 @@ pub(super) struct Locks<'a> {
     deadline: Instant,
     /// The number of other slots that earlier attempts have found a transaction of the batch to need.
     expected_slots: usize,
+    is_large: bool,
     /// The presumed leader of each other slot that the attempt has needed so far.
     leaders: BTreeMap<u16, MemberIndex>,
     /// The nodes that have been sent a request, but not yet the outcome.
@@ -82,19 +83,41 @@ impl<'a> Locks<'a> {
     pub(super) fn new(transactions: &'a Arc<Transactions>, home: u16, requests: &[QueuedTransaction]) -> Self {
         let since_ms = requests.iter().map(|request| request.since_ms).min().unwrap_or_default();
         let retries = requests.iter().map(|request| request.retries).max().unwrap_or_default();
-        Self {
+        let expected_slots = requests.iter().map(|request| request.other_slots.len()).max().unwrap_or_default();
+        let locks = Self {
             transactions,
             id: rand::random(),
             age: Age { since_ms, home },
             lock_timeout: LOCK_TIMEOUT * (1 << retries.min(LOCK_TIMEOUT_DOUBLINGS_MAX)),
-            accepts_local_copies: retries == 0,
+            // Among the keys of many slots, some copy is probably stale, and a retry would cost more than the round trip.
+            accepts_local_copies: retries == 0 && expected_slots <= OTHER_SLOTS_MAX,
             deadline: requests.iter().map(|request| request.deadline).min().unwrap_or_else(Instant::now),
-            expected_slots: requests.iter().map(|request| request.other_slots.len()).max().unwrap_or_default(),
+            expected_slots,
+            is_large: requests.iter().any(|request| request.is_large),
             leaders: BTreeMap::new(),
             participants: BTreeSet::new(),
             read_bytes: 0,
             outcome: Outcome::Aborted,
+        };
+        locks.extend_timeouts();
+        locks
+    }
+
+    /// Gives the attempt the time of a large transaction.
+    pub(super) fn make_large(&mut self) {
+        self.is_large = true;
+        self.extend_timeouts();
+    }
+
+    /// If the attempt is long, extends the timeouts of the home slot's transactions.
+    fn extend_timeouts(&self) {
+        if let Some(deadline) = self.deadline_if_long() {
+            self.transactions.slot(self.age.home).lock.hold_until(deadline);
         }
+    }
+
+    fn deadline_if_long(&self) -> Option<Instant> {
+        is_long(self.is_large, self.len().max(self.expected_slots)).then(|| self.deadline())
     }
 
     pub(super) fn home(&self) -> u16 {
@@ -105,7 +128,7 @@ impl<'a> Locks<'a> {
     /// time. A script discovers its slots again in each attempt, so the slots that earlier attempts have found add
     /// their time from the start of this attempt.
     pub(super) fn deadline(&self) -> Instant {
-        self.deadline + extra_timeout(self.len().max(self.expected_slots))
+        self.deadline + extra_time(self.is_large, self.len().max(self.expected_slots))
     }
 
     /// The number of slots that the attempt involves, not counting the home slot.
@@ -140,10 +163,7 @@ impl<'a> Locks<'a> {
         }
         // This attempt may now wait for other locks, so younger batches that hold locks must not wait for the home slot's lock.
         self.transactions.slot(self.age.home).lock.set_age(Some(self.age));
-        // An attempt that locks many slots is slow. Extend the timeouts of the transactions that are queued behind it.
-        if self.len().max(self.expected_slots) > OTHER_SLOTS_MAX {
-            self.transactions.extend_timeouts(self.age.home, self.deadline());
-        }
+        self.extend_timeouts();
         let mut locked = LockedReads::default();
         let mut bytes_left = READ_SET_BYTES_MAX.saturating_sub(self.read_bytes);
         // To bound the memory for replies, each slot gets an equal share of `bytes_left`. If a slot's objects exceed the share,
@@ -187,6 +207,7 @@ impl<'a> Locks<'a> {
         keys_by_slot: &BTreeMap<u16, Vec<Bytes>>,
         slot_bytes_max: usize,
     ) -> Result<Vec<AttemptReply>, Blocked> {
+        let long_time = self.deadline_if_long().map_or(Duration::ZERO, |deadline| deadline - Instant::now());
         let mut requests: BTreeMap<MemberIndex, Lock> = BTreeMap::new();
         for (slot, keys) in keys_by_slot {
             let leader = self.leaders[slot];
@@ -198,6 +219,7 @@ impl<'a> Locks<'a> {
                 keys: Vec::new(),
                 slot_bytes_max: slot_bytes_max as u64,
                 accepts_local_copies: self.accepts_local_copies,
+                long_ms: long_time.as_millis().try_into().unwrap_or(u32::MAX),
             });
             request.keys.extend_from_slice(keys);
         }

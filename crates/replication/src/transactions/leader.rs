@@ -306,7 +306,7 @@ impl<'a> Leader<'a> {
     pub(super) async fn decide(
         mut self,
         items: Items,
-        replies: BTreeMap<TransactionId, Bytes>,
+        replies: BTreeMap<TransactionId, Option<Bytes>>,
         local_hashes: Option<Vec<(Bytes, u64)>>,
         required_acks: usize,
     ) -> Result<(), BallotError> {
@@ -373,12 +373,17 @@ impl<'a> Leader<'a> {
     async fn new_batch(
         &mut self,
         items: Items,
-        replies: BTreeMap<TransactionId, Bytes>,
+        replies: BTreeMap<TransactionId, Option<Bytes>>,
     ) -> Result<NewBatch, BallotError> {
         let previous_writes = self.previous_writes(&items).await?;
         let mut receipts = self.receipts();
         let now_ms = self.transactions.now_ms();
-        replies.into_iter().for_each(|(id, reply)| receipts.add(id, &reply, now_ms));
+        for (id, reply) in replies {
+            match reply {
+                Some(reply) => receipts.add(id, &reply, now_ms),
+                None => receipts.add_without_reply(id, now_ms),
+            }
+        }
         Ok(NewBatch { items, previous_writes, receipts: receipts.propose(now_ms) })
     }
 

@@ -9,6 +9,7 @@ use super::leader::Leadership;
 use parking_lot::Mutex;
 use std::pin::pin;
 use tokio::sync::{MutexGuard, Notify};
+use tokio::time::Instant;
 
 /// The priority of a cross-slot batch. Lower is older.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -28,6 +29,16 @@ pub(super) struct SlotLock {
     owner_age: Mutex<Option<Age>>,
     /// Notified when `owner_age` is set to an age.
     age_set: Notify,
+    long_use: Mutex<Option<LongUse>>,
+}
+
+/// The latest use of a lock by a long batch.
+#[derive(Clone, Copy)]
+pub(super) enum LongUse {
+    /// The batch holds the lock, and has this deadline.
+    Until(Instant),
+    /// The batch has released the lock at this time.
+    Ended(Instant),
 }
 
 /// Holds a [`SlotLock`] until it is dropped.
@@ -77,6 +88,15 @@ impl SlotLock {
             self.age_set.notify_waiters();
         }
     }
+
+    /// Records that the lock's owner is long, and has this deadline. Only the owner calls this.
+    pub(super) fn hold_until(&self, deadline: Instant) {
+        *self.long_use.lock() = Some(LongUse::Until(deadline));
+    }
+
+    pub(super) fn long_use(&self) -> Option<LongUse> {
+        *self.long_use.lock()
+    }
 }
 
 impl SlotGuard<'_> {
@@ -89,6 +109,9 @@ impl SlotGuard<'_> {
 impl Drop for SlotGuard<'_> {
     fn drop(&mut self) {
         self.allow_younger_waiters();
+        if let Some(long_use @ LongUse::Until(_)) = &mut *self.lock.long_use.lock() {
+            *long_use = LongUse::Ended(Instant::now());
+        }
     }
 }
 

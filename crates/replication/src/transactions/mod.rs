@@ -9,6 +9,9 @@
 //! and the leader of each other slot is a [participant]. A participant prepares its writes as an *intent*, which takes effect only
 //! if the home slot commits. A leader that takes over during the commit asks the home slot for the [outcome].
 //!
+//! A transaction can be [withdrawn](withdrawal) until its writes are proposed. One that is *large*, or locks many slots, is *long*: it
+//! gets more time, and so do the transactions that wait for its slots. A transaction may also [flush] databases.
+//!
 //! Clients get their replies once a quorum has accepted the batch. The batch is durable by then, even if its keys are not yet
 //! updated on disk, because a replica syncs the batch with its Paxos state before it accepts (`replica/acceptor/`).
 
@@ -17,6 +20,7 @@ mod copies;
 mod discovery;
 mod error;
 mod exactly_once;
+mod flush;
 mod handlers;
 mod home;
 mod leader;
@@ -34,6 +38,7 @@ mod run;
 mod sender;
 mod undecided;
 mod waiting_run;
+mod withdrawal;
 
 pub(crate) use discovery::RerunBudget;
 pub use leaders::leader_while_disk_full;
@@ -46,34 +51,36 @@ use crate::quorum::codec::decode_error;
 use crate::quorum::timestamps::Timestamps;
 use crate::replica::{QueuePosition, ReplicaError};
 use crate::ring_state::InstalledRing;
-use crate::timing::TIME_PER_SLOT;
+use crate::timing::{TIME_PER_SLOT, longest_transaction};
 use annulus_store::histogram::Histogram;
 use annulus_store::{
-    Consistency, ProgramRunner, READ_SET_BYTES_MAX, RequestError, WaitPosition, read_set_bytes, read_set_too_large,
+    Consistency, OTHER_SLOTS_MAX, ProgramRunner, READ_SET_BYTES_MAX, RequestError, TRANSACTION_KEYS_MAX,
+    WaitPosition, flush_lock, is_commit_record, read_set_bytes, read_set_too_large, too_many_keys,
 };
 use bytes::Bytes;
 use dynamo::object::{Change, Outcome};
 use dynamo::preference::MemberIndex;
-use dynamo::ring::{DATA_LEVEL_ATOMIC, DATA_LEVEL_RECEIPTS};
+use dynamo::ring::DATA_LEVEL_RECEIPTS;
 use dynamo::timestamping::TimestampMode;
 use dynamo::token::{SLOTS, slot};
 use exactly_once::Delivery;
-use leaders::{acting_leader_of, may_fail_over, next_hop};
+use leaders::{acting_leader_of, is_me, leader_of, may_fail_over, next_hop};
 use outcome::Outcomes;
 use participant::Participants;
 use prometheus_client::metrics::counter::Counter;
 use queue::Slot;
+use request::extra_time;
 use sender::Sender;
+use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
 use std::task::Poll;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
+use tokio_util::sync::CancellationToken;
+use withdrawal::Cancellations;
 
-/// Maximum number of keys in a transaction.
-const KEYS_MAX: usize = 100_000;
 /// A leader that another leader has preempted waits for a random time of up to `BACKOFF * 2^preemptions`.
 const BACKOFF: Duration = Duration::from_millis(8);
 /// Number of preemptions after which the maximum backoff stops doubling.
@@ -91,6 +98,8 @@ pub(crate) struct Transaction {
     timestamp_mode: TimestampMode,
     /// The client's position in the wait queue, if it was blocked (for example in `BLPOP`) and has been woken.
     queue_position: Option<QueuePosition>,
+    /// Set if the transaction is large: when its client sent it, in milliseconds since 1970.
+    large_since_ms: Option<u64>,
     delivery: Delivery,
 }
 
@@ -110,8 +119,8 @@ pub struct Transactions {
     pub programs: Programs,
     /// Leader state for each hash slot.
     slots: Vec<Slot>,
-    /// The ticket of the next transaction that is queued.
-    next_ticket: AtomicU64,
+    /// The forwarded transactions that their senders may cancel.
+    cancellations: Cancellations,
     /// The state of this node as a participant in the two-phase commits of other slots.
     participants: Participants,
     /// A cache of whether recent cross-slot batches have committed.
@@ -147,7 +156,7 @@ impl Transactions {
         Self {
             programs: Programs::new(programs, quorum.replica.reader().clone(), quorum.limits.request_timeout),
             slots: (0..SLOTS).map(|_| Slot::default()).collect(),
-            next_ticket: AtomicU64::new(0),
+            cancellations: Cancellations::default(),
             participants: Participants::default(),
             outcomes: Outcomes::default(),
             sender: Sender::new(quorum.clone(), &statistics),
@@ -185,6 +194,35 @@ impl Transactions {
         self.run_transaction(keys, transaction).await
     }
 
+    /// Like [`Self::transact`], for an `EXEC`. `cancel` makes it fail with `Overloaded`, unless its writes have been proposed.
+    ///
+    /// If `large_since_ms` is set, the transaction is large. It gets more time, and the priority of one that has arrived at that time.
+    pub async fn exec(
+        self: &Arc<Self>,
+        mut keys: Vec<Bytes>,
+        program: Bytes,
+        options: Consistency,
+        large_since_ms: Option<u64>,
+        cancel: CancellationToken,
+    ) -> Result<Bytes, RequestError> {
+        // A transaction on so many slots cannot share a batch. Executing it here saves forwarding it and its reply.
+        if large_since_ms.is_some()
+            && keys.first() != Some(&flush_lock())
+            && BTreeSet::from_iter(keys.iter().map(|key| slot(key))).len() > OTHER_SLOTS_MAX
+        {
+            let is_led_here =
+                |key: &Bytes| leader_of(&self.quorum, slot(key)).is_ok_and(|leader| is_me(&self.quorum, leader));
+            let home = keys.iter().position(is_led_here).unwrap_or(0);
+            keys.swap(0, home);
+        }
+        let delivery = Delivery { cancel: Some(cancel), ..Delivery::default() };
+        self.run_transaction(
+            keys,
+            Transaction { large_since_ms, delivery, ..Transaction::program(program, options) },
+        )
+        .await
+    }
+
     /// Returns the counters for transactions.
     pub fn statistics(&self) -> &Statistics {
         &self.statistics
@@ -218,12 +256,15 @@ impl Transactions {
         mut transaction: Transaction,
     ) -> Result<Bytes, RequestError> {
         self.check_transaction(&keys)?;
-        let time_limit = transaction.timeout_max(&self.quorum);
+        // Only the leader knows how long the transaction and those ahead of it may take, so the leader usually times out sooner.
+        let time_limit = longest_transaction(&self.quorum.limits);
         let deadline = Instant::now() + time_limit;
         transaction.delivery.deadline = Some(deadline);
         let wall = &self.quorum.replica.clock.wall;
         let corrections = wall.corrections();
-        let attempts = self.quorum.retry_on_new_ring(|| self.try_transaction(&keys, &transaction, NOT_REPEATABLE));
+        let retry_time = self.quorum.limits.request_timeout + extra_time(transaction.large_since_ms.is_some(), 0);
+        let attempts =
+            self.quorum.retry_within(retry_time, || self.try_transaction(&keys, &transaction, NOT_REPEATABLE));
         let reply =
             timeout_at(deadline, attempts).await.map_err(|_| uncertain(RequestError::TimedOut(time_limit)))??;
         if wall.was_wrong(corrections).await { Err(uncertain("this node's time was wrong")) } else { Ok(reply) }
@@ -278,7 +319,9 @@ impl Transactions {
     }
 
     pub(crate) fn check_transaction(&self, keys: &[Bytes]) -> Result<(), RequestError> {
-        if keys.is_empty() || keys.len() > KEYS_MAX {
+        let is_too_many = keys.len() > TRANSACTION_KEYS_MAX
+            && keys.iter().filter(|key| !is_commit_record(key)).count() > TRANSACTION_KEYS_MAX;
+        if keys.is_empty() || is_too_many {
             return Err(too_many_keys());
         }
         keys.iter().try_for_each(|key| self.quorum.limits.check_key(key))
@@ -327,7 +370,7 @@ impl Transaction {
     fn new(body: Body, required_acks: Option<u8>) -> Self {
         let timestamp_mode = TimestampMode::default();
         let delivery = Delivery::default();
-        Self { body, required_acks, timestamp_mode, queue_position: None, delivery }
+        Self { body, required_acks, timestamp_mode, queue_position: None, large_since_ms: None, delivery }
     }
 
     pub(crate) fn program(program: Bytes, options: Consistency) -> Self {
@@ -337,31 +380,17 @@ impl Transaction {
     pub(crate) fn change(change: Change, options: Consistency) -> Self {
         Self::new(Body::Change(Box::new(change)), options.write)
     }
-
-    /// Returns the maximum time that any node waits for the result. For a program that may span slots, this includes extra time for
-    /// all 16,384 slots. The leader adds time only for the slots that the program needs, so the leader usually times out sooner.
-    fn timeout_max(&self, quorum: &QuorumClient) -> Duration {
-        let can_span_slots = quorum.ring.data_level() >= DATA_LEVEL_ATOMIC;
-        let slots = if can_span_slots && matches!(self.body, Body::Program(_)) { SLOTS.into() } else { 0 };
-        quorum.limits.request_timeout + extra_timeout(slots)
-    }
 }
 
 /// Returns the time added to the request timeout of a transaction that needs this many other slots.
-fn extra_timeout(slots: usize) -> Duration {
-    TIME_PER_SLOT * u32::try_from(slots).unwrap_or(SLOTS.into())
+pub(crate) fn extra_timeout(slots: usize) -> Duration {
+    TIME_PER_SLOT * u32::from(u16::try_from(slots).unwrap_or(SLOTS).min(SLOTS))
 }
 
 /// Backs off after another leader has preempted this one. The delay grows with the number of preemptions.
 async fn back_off(preemptions: u32) {
     let delay_max = BACKOFF * 2_u32.pow(preemptions.min(BACKOFF_DOUBLINGS_MAX));
     tokio::time::sleep(delay_max.mul_f64(rand::random())).await;
-}
-
-fn too_many_keys() -> RequestError {
-    RequestError::Invalid(format!(
-        "a transaction must have 1 to {KEYS_MAX} keys. Nothing was written. Use fewer keys"
-    ))
 }
 
 fn slot_is_busy() -> RequestError {

@@ -23,6 +23,7 @@ use crate::quorum::attempt::AttemptError;
 use crate::quorum::codec::{decode_error, decode_object, encode_object};
 use crate::quorum::forward::to_failure;
 use crate::replica::{FlushVersion, NodeId, Replica, ReplicaError};
+use crate::timing::longest_transaction;
 use annulus_proto::v1::attempt::{Lock, Outcome, Prepare, Step};
 use annulus_proto::v1::attempt_reply::slot::{Found, Objects};
 use annulus_proto::v1::{Attempt, AttemptReply, Failure, KeyObject, attempt_reply};
@@ -39,6 +40,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
+use tokio::task::coop::consume_budget;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
@@ -75,6 +77,8 @@ struct Participant<'a> {
     /// still take more locks.
     age: Age,
     ended: CancellationToken,
+    /// The deadline of the attempt, if it is long.
+    long_until: Option<Instant>,
     slots: BTreeMap<u16, HeldSlot<'a>>,
     /// Spans the slots that the current step has read. A script may take a step for each of thousands of slots, so a step must not
     /// visit them all.
@@ -152,12 +156,15 @@ impl Transactions {
             transactions: &self,
             age,
             ended,
+            long_until: None,
             slots: BTreeMap::new(),
             slots_of_step: 0..0,
             condition: None,
             in_doubt: Vec::new(),
         };
-        while let Some((step, reply_tx)) = self.next_request(&mut requests, home_node, &participant.ended).await {
+        while let Some((step, reply_tx)) =
+            self.next_request(&mut requests, home_node, &participant.ended, participant.long_until).await
+        {
             let is_end = matches!(step, Step::End(_));
             let reply = participant.execute(step).await.unwrap_or_else(refusal_reply);
             let is_finished = is_end || reply.refusal.is_some();
@@ -182,13 +189,18 @@ impl Transactions {
     }
 
     /// Waits for the next request of an attempt. Returns `None` if the attempt's stream has closed, if the home node is down, if this
-    /// node is shutting down, or after the request timeout.
+    /// node is shutting down, or after the request timeout. A long attempt may take until `long_until`.
     async fn next_request(
         &self,
         requests: &mut mpsc::Receiver<Request>,
         home_node: NodeId,
         ended: &CancellationToken,
+        long_until: Option<Instant>,
     ) -> Option<Request> {
+        let time_limit = long_until
+            .map(|until| until - Instant::now())
+            .unwrap_or_default()
+            .max(self.quorum.limits.request_timeout);
         let peers = &self.quorum.peers;
         let home_node_down = async {
             let started = Instant::now();
@@ -209,7 +221,7 @@ impl Transactions {
             biased;
             request = requests.recv() => request,
             () = ended.cancelled() => requests.try_recv().ok(),
-            _ = timeout(self.quorum.limits.request_timeout, home_node_down) => None,
+            _ = timeout(time_limit, home_node_down) => None,
         }
     }
 }
@@ -233,8 +245,11 @@ impl Participant<'_> {
 
     /// Locks the slots of some keys, and reads the keys.
     async fn lock(&mut self, lock: Lock) -> Result<AttemptReply, Blocked> {
-        let Lock { keys, slot_bytes_max, accepts_local_copies, .. } = lock;
+        let Lock { keys, slot_bytes_max, accepts_local_copies, long_ms, .. } = lock;
         let transactions = self.transactions;
+        let long_time =
+            Duration::from_millis(long_ms.into()).min(longest_transaction(&transactions.quorum.limits));
+        self.long_until = (long_ms > 0).then(|| Instant::now() + long_time);
         let mut reply = AttemptReply::default();
         let mut keys_by_slot: BTreeMap<u16, Vec<Bytes>> = BTreeMap::new();
         keys.into_iter().for_each(|key| keys_by_slot.entry(slot(&key)).or_default().push(key));
@@ -261,6 +276,7 @@ impl Participant<'_> {
             let lock = transactions.time_lock_wait(transactions.slot(slot).lock.lock_for(self.age));
             let guard = self.ended.run_until_cancelled(lock).await;
             let guard = guard.flatten().ok_or_else(|| Blocked::retry([slot]))?;
+            self.long_until.into_iter().for_each(|deadline| transactions.slot(slot).lock.hold_until(deadline));
             self.slots
                 .insert(slot, HeldSlot { guard, placement, has_ballot: false, unverified: None, prepared: None });
         }
@@ -468,6 +484,8 @@ async fn for_all_slots<T, F: Future<Output = Result<T, BallotError>>>(
     in_doubt: &mut Vec<CommitCondition>,
 ) -> Result<Vec<(u16, T)>, Blocked> {
     async fn with_slot<F: Future>((slot, operation): (u16, F)) -> (u16, F::Output) {
+        // Many operations need not wait for anything. Thousands of them must not keep the node from sending heartbeats.
+        consume_budget().await;
         (slot, operation.await)
     }
     let operations: Vec<_> = operations.into_iter().map(with_slot).collect();

@@ -5,13 +5,15 @@
 
 use super::batch::{BATCH_BYTES_MAX, Batch};
 use super::error::{BallotError, Blocked};
+use super::flush::finish_flush;
 use super::home::Locks;
-use super::lock::SlotLock;
+use super::lock::{LongUse, SlotLock};
 use super::placement::SlotPlacement;
-use super::request::{DiscoveryHistory, OTHER_SLOTS_MAX, QueuedTransaction};
-use super::{Transaction, Transactions, back_off, extra_timeout, slot_is_busy, unavailable, uncertain};
+use super::request::{DiscoveryHistory, QueuedTransaction, is_long};
+use super::withdrawal::Ticket;
+use super::{Transaction, Transactions, back_off, slot_is_busy, unavailable, uncertain};
 use crate::quorum::attempt::{AttemptError, RETRY_DELAY};
-use annulus_store::{RequestError, read_set_too_large};
+use annulus_store::{OTHER_SLOTS_MAX, RequestError, read_set_too_large};
 use bytes::Bytes;
 use dynamo::token::slot;
 use dynamo::transaction::Receipts;
@@ -19,10 +21,9 @@ use parking_lot::Mutex;
 use std::collections::{BTreeSet, HashSet, VecDeque};
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 /// Maximum number of queued transactions per slot.
 const QUEUE_LENGTH_MAX: usize = 10_000;
@@ -45,9 +46,6 @@ struct Queue {
     /// Whether a task is waiting for `Slot::lock` to run the next batch. At most one such task waits. If there were many, they
     /// could starve the batches of other slots that also need the lock.
     is_scheduled: bool,
-    /// The transactions of this slot do not time out before this instant. A batch sets it if the batch locks more than
-    /// `OTHER_SLOTS_MAX` other slots, which is slow.
-    busy_until: Option<Instant>,
 }
 
 impl Queue {
@@ -65,8 +63,9 @@ impl Queue {
             }
             slots.extend(request.other_slots.iter().copied());
             let is_first = keys.is_empty();
-            let is_compatible =
-                request.transaction.required_acks == first.transaction.required_acks && !request.needs_own_batch;
+            let is_compatible = request.transaction.required_acks == first.transaction.required_acks
+                && request.is_large == first.is_large
+                && !request.needs_own_batch;
             let fits = is_compatible && bytes <= BATCH_BYTES_MAX && slots.len() <= OTHER_SLOTS_MAX;
             // A batch reads each key only once, so count a transaction's size only if it adds a key to the batch.
             let new_keys = request.keys.iter().filter(|&key| keys.insert(key)).count();
@@ -74,12 +73,19 @@ impl Queue {
             is_first || fits
         });
         let count = batch.count();
-        self.waiting.drain(..count).filter(|request| !request.reply_tx.is_closed()).collect()
+        self.waiting.drain(..count).filter(QueuedTransaction::is_awaited).collect()
+    }
+
+    /// Adds a transaction. A large one that has timed out and was sent again goes before the large ones that are younger.
+    fn push(&mut self, request: QueuedTransaction) {
+        let is_younger = |other: &QueuedTransaction| other.is_large && other.since_ms > request.since_ms;
+        let position = request.is_large.then(|| self.waiting.iter().position(is_younger)).flatten();
+        self.waiting.insert(position.unwrap_or(self.waiting.len()), request);
     }
 
     /// Removes a transaction, and returns whether it was still waiting.
-    fn withdraw(&mut self, ticket: u64) -> bool {
-        let index = self.waiting.iter().position(|request| request.ticket == ticket);
+    fn remove(&mut self, ticket: &Ticket) -> bool {
+        let index = self.waiting.iter().position(|request| request.ticket.is(ticket));
         index.and_then(|index| self.waiting.remove(index)).is_some()
     }
 }
@@ -91,55 +97,93 @@ impl Transactions {
         keys: Vec<Bytes>,
         transaction: Transaction,
     ) -> Result<Bytes, AttemptError> {
-        let time_limit = self.quorum.limits.request_timeout;
         let home = slot(&keys[0]);
-        let ticket = self.next_ticket.fetch_add(1, Relaxed);
+        let ticket = Ticket::default();
+        let cancel = transaction.delivery.cancel.clone();
+        let mut timed_out = pin!(self.time_out(home, &ticket, transaction.delivery.deadline));
+        let cancelled = async {
+            cancel?.cancelled().await;
+            self.withdraw(home, &ticket).then_some(RequestError::Overloaded("the transaction was cancelled"))
+        };
+        tokio::select! {
+            biased;
+            Some(error) = cancelled => Err(error.into()),
+            reply = self.enqueue(&ticket, keys, transaction) => reply,
+            error = &mut timed_out => Err(error),
+        }
+    }
+
+    /// Waits until a transaction that has just arrived times out, and returns its error. It is withdrawn if possible, so that its client
+    /// learns that nothing was written.
+    async fn time_out(&self, home: u16, ticket: &Ticket, sender_deadline: Option<Instant>) -> AttemptError {
+        let time_limit = self.quorum.limits.request_timeout;
         let arrived = Instant::now();
-        let mut deadline = arrived + time_limit;
-        let sender_deadline = transaction.delivery.deadline;
         let for_sender = |until: Instant| sender_deadline.map_or(until, |deadline| deadline.min(until));
-        let mut reply = pin!(self.enqueue(ticket, keys, transaction));
-        // A transaction that is still queued shortly before its timeout is withdrawn, so that its client learns that nothing was written.
-        // The margin also covers a late timer or a slow commit, because a large batch keeps the nodes busy.
+        let mut deadline = arrived + time_limit;
+        // A transaction that is still queued gives up a little earlier. The margin covers a late timer or a slow commit, because a
+        // large batch keeps the nodes busy.
         let margin = (for_sender(deadline) - arrived) / 10;
-        let latest_start = |timeout: Instant| for_sender(timeout) - margin;
-        let mut queued_until = Some(latest_start(deadline));
-        while let Some(until) = queued_until {
-            if let Ok(reply) = timeout_at(until, &mut reply).await {
-                return reply;
-            }
-            queued_until = self.busy_until(home).map(latest_start).filter(|later| *later > until);
-        }
-        if self.slot(home).queue.lock().withdraw(ticket) {
-            // A request that was already past its deadline on arrival does not show that the slot is busy, so it
-            // may be retried.
-            return Err(if for_sender(deadline) <= arrived { AttemptError::Retry } else { slot_is_busy().into() });
-        }
         loop {
-            if let Ok(reply) = timeout_at(deadline, &mut reply).await {
-                return reply;
+            let extended = || self.busy_until(home).map(for_sender).filter(|&until| until > deadline);
+            sleep_until(for_sender(deadline) - margin).await;
+            if extended().is_none() {
+                let is_last_chance = sender_deadline.is_some_and(|sender_deadline| sender_deadline <= deadline);
+                if self.slot(home).queue.lock().remove(ticket) || (is_last_chance && ticket.withdraw()) {
+                    // A request that was already past its deadline on arrival does not show that the slot is busy, so it
+                    // may be retried.
+                    return if for_sender(deadline) <= arrived {
+                        AttemptError::Retry
+                    } else {
+                        slot_is_busy().into()
+                    };
+                }
+                sleep_until(deadline).await;
             }
-            let extended = self.busy_until(home).filter(|busy_until| *busy_until > deadline);
-            // An `uncertain` error tells the client that the transaction may have committed.
-            deadline = extended.ok_or_else(|| uncertain(RequestError::TimedOut(time_limit)))?;
+            match extended() {
+                Some(until) => deadline = until,
+                None if self.withdraw(home, ticket) => return slot_is_busy().into(),
+                None => return uncertain(RequestError::TimedOut(time_limit)).into(),
+            }
         }
     }
 
-    /// Extends the timeouts of a slot's transactions, so that they can wait for a batch that locks many slots. `deadline` is
-    /// the deadline of that batch's locks.
-    pub(super) fn extend_timeouts(&self, slot: u16, deadline: Instant) {
-        let mut queue = self.slot(slot).queue.lock();
-        queue.busy_until = queue.busy_until.max(Some(deadline + self.quorum.limits.request_timeout / 10));
+    /// Withdraws a transaction, and returns `true`, unless its writes may have been proposed.
+    fn withdraw(&self, home: u16, ticket: &Ticket) -> bool {
+        self.slot(home).queue.lock().remove(ticket) || ticket.withdraw()
     }
 
-    /// Returns the time to which the timeouts of a slot's transactions have been extended.
-    pub(super) fn busy_until(&self, slot: u16) -> Option<Instant> {
-        self.slot(slot).queue.lock().busy_until
+    /// Returns the time before which the transactions of a slot do not time out, because they have had to wait for a long batch.
+    fn busy_until(&self, slot: u16) -> Option<Instant> {
+        let request_timeout = self.quorum.limits.request_timeout;
+        Some(match self.slot(slot).lock.long_use()? {
+            LongUse::Until(deadline) => deadline + request_timeout / 10,
+            LongUse::Ended(ended) => ended + request_timeout,
+        })
+    }
+
+    /// Dequeues the next batch of a slot. The time that its transactions have waited for a long batch does not count for their deadlines.
+    fn take_batch(self: &Arc<Self>, slot: u16) -> Vec<QueuedTransaction> {
+        let mut requests = self.update_queue(slot, |queue| {
+            queue.is_scheduled = false;
+            queue.take_batch()
+        });
+        if let Some(busy_until) = self.busy_until(slot) {
+            let deadline = busy_until - self.quorum.limits.request_timeout / 10;
+            // A long transaction that retries may itself have been that batch.
+            let has_waited = |request: &&mut QueuedTransaction| {
+                request.retries == 0 || !is_long(request.is_large, request.other_slots.len())
+            };
+            requests
+                .iter_mut()
+                .filter(has_waited)
+                .for_each(|request| request.deadline = request.deadline.max(deadline));
+        }
+        requests
     }
 
     async fn enqueue(
         self: &Arc<Self>,
-        ticket: u64,
+        ticket: &Ticket,
         mut keys: Vec<Bytes>,
         transaction: Transaction,
     ) -> Result<Bytes, AttemptError> {
@@ -157,13 +201,14 @@ impl Transactions {
         }
         let (reply_tx, reply) = oneshot::channel();
         let request = QueuedTransaction {
-            ticket,
+            ticket: ticket.clone(),
             home_bytes: self.check_home_size(home, &keys)?,
             other_slots: keys.iter().map(|key| slot(key)).filter(|&slot| slot != home).collect(),
             failed_slots: BTreeSet::new(),
             keys,
+            since_ms: transaction.large_since_ms.unwrap_or_else(|| replica.clock.now_ms()),
+            is_large: transaction.large_since_ms.is_some(),
             transaction,
-            since_ms: replica.clock.now_ms(),
             deadline,
             retries: 0,
             large_read_time: Duration::ZERO,
@@ -181,7 +226,7 @@ impl Transactions {
             if let Some(queue_position) = request.transaction.queue_position {
                 replica.observers.wait_queues.mark_arrived(&request.keys, queue_position);
             }
-            queue.waiting.push_back(request);
+            queue.push(request);
             Ok(())
         })?;
         reply.await.unwrap_or_else(|_| Err(uncertain("this node is stopping").into()))
@@ -220,15 +265,14 @@ impl Transactions {
     /// until the batch times out.
     async fn run_next_batch(self: Arc<Self>, slot: u16) {
         let mut guard = self.time_lock_wait(self.slot(slot).lock.lock()).await;
-        let requests = self.update_queue(slot, |queue| {
-            queue.is_scheduled = false;
-            queue.take_batch()
-        });
-        if requests.is_empty() {
-            return;
-        }
-        let mut batch = Batch::new(requests, Instant::now() + self.quorum.limits.request_timeout);
+        let mut batch = Batch::new(self.take_batch(slot), Instant::now() + self.quorum.limits.request_timeout);
         let error = loop {
+            if batch.proposed.is_none() {
+                batch.requests.retain(QueuedTransaction::is_awaited);
+            }
+            if batch.requests.is_empty() {
+                return;
+            }
             // `is_serving` is false if the slot has moved to other replicas. This node then continues only if it has already
             // proposed the batch, to learn whether that proposal was decided.
             let must_resolve_proposal = batch.proposed.is_some();
@@ -239,25 +283,31 @@ impl Transactions {
                 Err(error) => break error.into(),
             };
             let mut other_locks = Locks::new(&self, slot, &batch.requests);
-            let mut error =
-                match self.run_batch(&placement, &mut guard.leadership, &mut batch, &mut other_locks).await {
-                    Ok(replies) => {
-                        // If the batch was too large, only its first transactions have executed.
-                        self.requeue(slot, batch.requests.split_off(replies.len()));
-                        drop(guard);
-                        other_locks.finish();
-                        return batch
-                            .requests
-                            .into_iter()
-                            .zip(replies)
-                            .for_each(|(request, reply)| request.reply(reply));
+            let result = self.run_batch(&placement, &mut guard.leadership, &mut batch, &mut other_locks).await;
+            if result.is_err() && batch.proposed.is_none() {
+                batch.cancel_commit();
+            }
+            let mut error = match result {
+                Ok(mut replies) => {
+                    if let Some(flush) = batch.flush.take() {
+                        Box::pin(finish_flush(*flush, &mut replies)).await;
                     }
-                    Err(BallotError::Blocked(blocked)) => {
-                        drop(other_locks);
-                        return self.retry_or_fail_blocked(slot, batch.requests, blocked);
-                    }
-                    Err(error) => error,
-                };
+                    // If the batch was too large, only its first transactions have executed.
+                    self.requeue(slot, batch.requests.split_off(replies.len()));
+                    drop(guard);
+                    other_locks.finish();
+                    return batch
+                        .requests
+                        .into_iter()
+                        .zip(replies)
+                        .for_each(|(request, reply)| request.reply(reply));
+                }
+                Err(BallotError::Blocked(blocked)) => {
+                    drop(other_locks);
+                    return self.retry_or_fail_blocked(slot, batch.requests, blocked);
+                }
+                Err(error) => error,
+            };
             // The time for the other slots also applies to the batch's retries.
             batch.deadline = batch.deadline.max(other_locks.deadline());
             drop(other_locks);
@@ -341,9 +391,8 @@ impl Transactions {
         }
         let backoff = blocked.iter().map(QueuedTransaction::backoff).min().unwrap_or_default();
         let retry_at = Instant::now() + backoff;
-        let (mut retried, expired): (Vec<_>, Vec<_>) = blocked
-            .into_iter()
-            .partition(|request| retry_at < request.deadline + extra_timeout(request.other_slots.len()));
+        let (mut retried, expired): (Vec<_>, Vec<_>) =
+            blocked.into_iter().partition(|request| retry_at < request.full_deadline());
         for request in expired {
             let error = request.timeout_error(self.quorum.limits.request_timeout);
             request.reply(Err(error.into()));

@@ -2,19 +2,20 @@
 //!
 //! A batch that needs keys outside the home slot must lock their slots, the *other slots*.
 
-use super::Transaction;
+use super::withdrawal::Ticket;
+use super::{Transaction, extra_timeout};
 use crate::quorum::attempt::AttemptError;
 use crate::replica::OperationGuard;
-use annulus_store::{RequestError, reads_too_slow};
+use annulus_store::{OTHER_SLOTS_MAX, RequestError, reads_too_slow};
 use bytes::Bytes;
-use dynamo::token::slot;
+use dynamo::token::{SLOTS, slot};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-/// A transaction is not added to a non-empty batch if the batch would then need more than this many other slots.
-pub(super) const OTHER_SLOTS_MAX: usize = 256;
+/// A large transaction gets the time for this many slots, whatever their number. The remaining quarter of its sender's time is a margin.
+const LARGE_SLOTS: usize = SLOTS as usize * 3 / 4;
 /// Initial backoff after another slot could not be locked.
 const BACKOFF: Duration = Duration::from_millis(1);
 /// Added to `BACKOFF` for each other slot of the transaction, because the retry must lock them all again.
@@ -27,8 +28,7 @@ pub(super) type Reply = Result<Bytes, AttemptError>;
 
 /// A transaction that waits for its result.
 pub(super) struct QueuedTransaction {
-    /// Identifies it among the transactions of this node.
-    pub(super) ticket: u64,
+    pub(super) ticket: Ticket,
     pub(super) keys: Vec<Bytes>,
     /// Total size of its keys' values in the home slot.
     pub(super) home_bytes: usize,
@@ -37,10 +37,12 @@ pub(super) struct QueuedTransaction {
     pub(super) other_slots: BTreeSet<u16>,
     /// Slots in which a read has failed. Their keys are no longer read speculatively, only when the transaction certainly needs them.
     pub(super) failed_slots: BTreeSet<u16>,
-    /// When it arrived, in milliseconds since 1970.
+    /// When it first arrived, in milliseconds since 1970.
     pub(super) since_ms: u64,
-    /// The base deadline for its wait for other slots, to which each of those slots adds [extra time](super::extra_timeout). It is
-    /// shortly before the request times out, in time to tell the client that nothing was written.
+    /// Whether its sender has declared it as large, or its commands have turned out to compute for long.
+    pub(super) is_large: bool,
+    /// The base deadline for its wait for other slots, to which those slots add [extra time](extra_time). It is shortly before the
+    /// request times out, in time to tell the client that nothing was written.
     pub(super) deadline: Instant,
     /// Number of times that another slot has blocked it.
     pub(super) retries: u32,
@@ -58,23 +60,35 @@ pub(super) struct QueuedTransaction {
 /// What a transaction retains across its attempts, so that a retry does not renew its limits.
 #[derive(Default)]
 pub(super) struct DiscoveryHistory {
-    pub(super) time: Option<DiscoveryTime>,
+    /// When the transaction first lacked keys.
+    pub(super) started: Option<Instant>,
     /// Number of slots that waiting runs have added to the transaction. They earn no time for further waiting.
     pub(super) waited_slots: usize,
     /// Number of times that it has needed new keys although a waiting run had just read all its keys.
     pub(super) divergences: u32,
 }
 
-/// The time that a transaction has for discovery.
-#[derive(Clone, Copy)]
-pub(super) struct DiscoveryTime {
-    /// When the transaction first lacked keys.
-    pub(super) started: Instant,
-    /// Its deadline is at least this, because waiting behind a large batch has extended its timeout.
-    pub(super) earliest_deadline: Instant,
+/// Returns the time added to the request timeout of a transaction that needs this many other slots.
+pub(super) fn extra_time(is_large: bool, slots: usize) -> Duration {
+    extra_timeout(if is_large { LARGE_SLOTS } else { slots })
+}
+
+/// Whether a transaction that needs this many other slots may hold them for long.
+pub(super) fn is_long(is_large: bool, slots: usize) -> bool {
+    is_large || slots > OTHER_SLOTS_MAX
 }
 
 impl QueuedTransaction {
+    /// Whether this node still waits for its reply.
+    pub(super) fn is_awaited(&self) -> bool {
+        !self.reply_tx.is_closed() && !self.ticket.is_withdrawn()
+    }
+
+    /// Returns its deadline, with the extra time for the slots that it is known to need.
+    pub(super) fn full_deadline(&self) -> Instant {
+        self.deadline + extra_time(self.is_large, self.other_slots.len())
+    }
+
     pub(super) fn reply(self, reply: Reply) {
         // The client may have stopped waiting.
         let _ = self.reply_tx.send(reply);

@@ -9,6 +9,7 @@ use super::leader::Leader;
 use super::request::Reply;
 use super::unavailable;
 use crate::replica::Replica;
+use annulus_store::database::Database;
 use annulus_store::{OVERSIZED_ABOVE_BYTES, Objects, RequestError, check_written_bytes, commit_record};
 use bytes::Bytes;
 use dynamo::hlc::{Clock, Hlc};
@@ -40,7 +41,9 @@ pub(super) struct Run {
     pub(super) newest_timestamp: Option<Hlc>,
     pub(super) replies: Vec<Reply>,
     /// The replies that are stored with the writes, by the IDs of their transactions.
-    pub(super) receipts: BTreeMap<TransactionId, Bytes>,
+    pub(super) receipts: BTreeMap<TransactionId, Option<Bytes>>,
+    /// The databases that the batch flushes. If there are any, the batch has only one transaction.
+    pub(super) flushed: BTreeSet<Database>,
     /// Size of all writes and replies.
     pub(super) bytes: usize,
 }
@@ -60,6 +63,7 @@ impl Run {
             newest_timestamp: None,
             replies,
             receipts: BTreeMap::new(),
+            flushed: BTreeSet::new(),
             bytes: 0,
         }
     }
@@ -148,10 +152,13 @@ impl Run {
         delivery: &Delivery,
         reply: Bytes,
         writes: Vec<(Bytes, Object)>,
+        mut flushed: BTreeSet<Database>,
     ) -> Result<Bytes, RequestError> {
-        let receipt_id = delivery.receipt_id(!writes.is_empty());
+        let receipt_id = delivery.receipt_id(!writes.is_empty() || !flushed.is_empty());
         self.write(writes)?;
-        self.receipts.extend(receipt_id.map(|id| (id, reply.clone())));
+        // A flush takes effect after the commit, so the receipt does not prove it.
+        self.receipts.extend(receipt_id.map(|id| (id, flushed.is_empty().then(|| reply.clone()))));
+        self.flushed.append(&mut flushed);
         Ok(reply)
     }
 

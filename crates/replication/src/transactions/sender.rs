@@ -1,7 +1,7 @@
 //! Forwards transactions to the leaders of their hash slots, and resends those whose outcome is unknown. `exactly_once` is the
 //! leader's side.
 
-use super::exactly_once::id_to_message;
+use super::exactly_once::{Delivery, id_to_message};
 use super::leaders::{acting_leader_of, lacks_link, may_fail_over};
 use super::request::Reply;
 use super::{Body, Statistics, Transaction, uncertain};
@@ -9,6 +9,7 @@ use crate::quorum::QuorumClient;
 use crate::quorum::attempt::{AttemptError, reply_not_stored};
 use crate::quorum::timestamps::{TimestampFields, Timestamps};
 use crate::ring_state::InstalledRing;
+use crate::timing::longest_transaction;
 use annulus_proto::v1::{Transact, Wait, request::Operation};
 use annulus_proto::{uuid_bytes, v1 as proto};
 use annulus_store::RequestError;
@@ -21,6 +22,7 @@ use futures::FutureExt;
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -68,13 +70,29 @@ impl Sender {
         repeatable: Option<&Timestamps>,
     ) -> Result<Bytes, AttemptError> {
         let request = self.to_message(transaction, keys, leader);
-        let time_limit = transaction.timeout_max(&self.quorum);
+        let time_limit = longest_transaction(&self.quorum.limits);
         let sent = Instant::now();
-        let coordinated =
-            self.quorum.forward(installed, &[leader], &keys[0], &request, repeatable, time_limit).await;
+        let leaders = [leader];
+        let coordinated = tokio::select! {
+            biased;
+            reply = self.quorum.forward(installed, &leaders, &keys[0], &request, repeatable, time_limit) => reply,
+            never = self.forward_cancellation(leader, slot(&keys[0]), &transaction.delivery) => match never {},
+        };
         self.leader_waits.record(sent.elapsed());
         // If the leader disconnected before the request was sent, retry with the next leader.
         coordinated?.map(|coordinated| coordinated.outcome).ok_or(AttemptError::Retry)
+    }
+
+    /// Tells `leader` if a transaction is cancelled. The transaction's reply then says whether that was too late.
+    async fn forward_cancellation(&self, leader: MemberIndex, home: u16, delivery: &Delivery) -> Infallible {
+        if let Some((cancel, id)) = delivery.cancel.as_ref().zip(delivery.id) {
+            cancel.cancelled().await;
+            if let Some(peer) = self.quorum.peers.by_index(leader) {
+                let request = Operation::CancelTransaction(id_to_message(id, home));
+                let _ = peer.send(Bytes::new(), /* placement_epoch */ 0, request, drop);
+            }
+        }
+        std::future::pending().await
     }
 
     /// Forwards a transaction to `leader`, and resends it if the outcome is unknown. `execute` executes a copy on this node, in case
@@ -215,6 +233,8 @@ impl Sender {
             // A request is relayed only once, so that it cannot loop.
             may_relay: transaction.delivery.caller.is_local() && lacks_link(&self.quorum, slot(&keys[0])),
             acknowledged: self.take_acknowledgements(leader),
+            large_since_ms: transaction.large_since_ms.unwrap_or(0),
+            is_cancellable: transaction.delivery.cancel.is_some(),
         })
     }
 

@@ -22,7 +22,7 @@ impl ProgramRunner for Writer {
         let mut reply = BytesMut::new();
         reply.put_u64(first.0);
         reply.put_u64(last.0);
-        ProgramOutcome::Done { reply: reply.freeze(), writes: vec![(key.clone(), object)] }
+        ProgramOutcome::done(reply.freeze(), vec![(key.clone(), object)])
     }
 }
 

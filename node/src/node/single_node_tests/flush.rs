@@ -106,7 +106,8 @@ async fn flush_hides_old_copies_and_new_writes_get_later_timestamps() {
 #[tokio::test]
 async fn replica_delays_leader_reads_between_the_two_phases_of_a_flush() {
     let node = node_with_peer_value(ahead_by(0)).await;
-    node.request(Operation::AnnounceFlush(AnnounceFlush { id: FLUSH_ID, database: Some(0) })).await;
+    node.request(Operation::AnnounceFlush(AnnounceFlush { id: FLUSH_ID, database: Some(0), transaction_ms: 0 }))
+        .await;
     let leader_hash = 0;
     let keys = vec![(Bytes::from_static(b"key"), leader_hash)];
     let read = Message::Read { ballot: ballot_number(BALLOT), decided: None, keys };

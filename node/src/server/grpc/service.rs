@@ -13,6 +13,7 @@ use annulus_proto::v1::{
 };
 use annulus_redis::clients::memory::MemoryReservation;
 use annulus_redis::clients::metrics::FrontEndMetrics;
+use annulus_redis::database::Database;
 use annulus_redis::dataset::{PutError, read_chunked_string};
 use annulus_redis::hot_keys::{ExpensiveRequests, LARGE_BYTES, Observation, Sender};
 use annulus_redis::siblings::{self, Page};
@@ -223,6 +224,9 @@ impl Service {
         work: impl Future<Output = Result<T, Failure>>,
     ) -> Result<Response<T>, Status> {
         let started = Instant::now();
+        if let Some(delay) = self.store.flush_delay(Database::default()) {
+            delay.await;
+        }
         let outcome = self.metrics.admission.run(work).await;
         if let Some(counters) = self.metrics.grpc(method) {
             counters.record(started.elapsed(), outcome.is_err());

@@ -3,22 +3,22 @@
 //!
 //! Keys are in their stored form here. A command is *unanswered* while its `outcome` is `None`.
 
-use super::run_per_key;
+use super::{listings, run_per_key};
 use crate::broker::events::KeyEvent;
 use crate::catalogue::table::{Access, Id, Plan};
 use crate::clients::memory::MemoryReservation;
 use crate::commands::legacy::check_level;
-use crate::commands::scan::{self, ScanOptions};
 use crate::connection::memory::{MEMORY_WAIT_DIVISOR, RETRY_INTERVAL};
-use crate::database::Database;
-use crate::keyspace::{ATTEMPTS_MAX, Scope, Store, read_majority};
+use crate::keyspace::{ATTEMPTS_MAX, read_majority};
 use crate::protocol::error::{AbortCause, CommandError};
 use crate::protocol::reply::Reply;
 use crate::scripting::scripts;
 use crate::state::command::Command;
 use crate::state::server::Server;
-use crate::store::{Consistency, ProgramOutcome, RequestError, Snapshot, placeholder_actor, write_quorum};
-use crate::transaction::messages::{self, Listing, ProgramResult, WatchedKey};
+use crate::store::{
+    Consistency, ExecOptions, ProgramOutcome, RequestError, Snapshot, flush_lock, placeholder_actor, write_quorum,
+};
+use crate::transaction::messages::{self, ProgramResult, WatchedKey};
 use crate::transaction::program::{Commands, Program};
 use crate::users::user::User;
 use bytes::Bytes;
@@ -26,29 +26,46 @@ use dynamo::hlc::Hlc;
 use dynamo::object::{Object, WriteContext};
 use dynamo::token::slot;
 use std::collections::HashMap;
+use std::mem::take;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 /// An encoded program of more than this many bytes counts towards the memory limit for clients.
 const UNCOUNTED_BYTES_MAX: usize = 16 << 10;
 const TOO_FEW_REPLIES: CommandError =
     CommandError::Fixed("ERR the transaction was committed, but returned too few replies");
+/// The error for an `EXEC` whose client has given up.
+const CANCELLED: CommandError =
+    CommandError::Fixed("EXECABORT Transaction discarded because the client has closed its connection.");
+/// For how long a large `EXEC` is sent again if other transactions hold its hash slots, and the delay before each repetition.
+const CONTENTION_TIME_MAX: Duration = Duration::from_mins(5);
+const CONTENTION_DELAY: Duration = Duration::from_millis(100);
 
 /// The kind of client request from which a program was built.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Origin {
-    /// One command, or an `EXEC` that must be atomic.
-    Atomic,
-    /// A large `EXEC`, which is split if it fails. It gets the time limit of a script.
-    Bulk,
-    /// Separate commands of a pipeline, which are split if they fail. They also get the time limit of a script.
+#[derive(Clone, Copy)]
+pub(super) enum Origin<'a> {
+    /// One command, or a part of one.
+    Command,
+    Exec(&'a ExecOptions),
+    /// Separate commands of a pipeline, which are split if they fail. They get the time limit of a script.
     Pipeline,
+}
+
+/// How a program is sent to the store.
+#[derive(Clone, Copy)]
+struct Request<'a> {
+    origin: Origin<'a>,
+    consistency: Consistency,
+    /// The user whose permissions apply to scripts and listings.
+    user: Option<&'a User>,
+    is_read_only: bool,
 }
 
 /// Executes one command as a transaction.
 pub(super) async fn run_as_transaction(server: &Server, command: &mut Command) {
     let watched = Vec::new();
-    if let Err(error) = run_commands(server, &mut [&mut *command], watched, Origin::Atomic).await {
+    if let Err(error) = run_commands(server, &mut [&mut *command], watched, Origin::Command).await {
         command.outcome = Some(Err(error));
     }
 }
@@ -73,7 +90,7 @@ pub(super) async fn run_atomically(
     commands: &mut [Command],
     watched: Vec<WatchedKey>,
 ) -> Result<bool, CommandError> {
-    run_commands(server, &mut Vec::from_iter(commands), watched, Origin::Atomic).await
+    run_commands(server, &mut Vec::from_iter(commands), watched, Origin::Command).await
 }
 
 /// Like [`run_atomically`], for commands of any origin.
@@ -81,9 +98,10 @@ pub(super) async fn run_commands(
     server: &Server,
     commands: &mut [&mut Command],
     watched: Vec<WatchedKey>,
-    origin: Origin,
+    origin: Origin<'_>,
 ) -> Result<bool, CommandError> {
-    let mut program = Commands { watched, is_time_limited: origin != Origin::Atomic, ..Commands::default() };
+    let mut program =
+        Commands { watched, is_time_limited: matches!(origin, Origin::Pipeline), ..Commands::default() };
     let watched = &program.watched;
     let loads_code = |command: &Command| matches!(command.spec.id, Id::Script | Id::Function);
     // SCRIPT and FUNCTION commands take effect before the program checks the watched keys, so check those keys here too.
@@ -93,32 +111,22 @@ pub(super) async fn run_commands(
     {
         return Ok(false);
     }
-    let mut keys = declared_stored_keys(commands.iter().map(|command| &**command), watched).unwrap_or_default();
-    // Atomicity across slots depends on the ring's data level, so fail if this node has no ring yet.
-    if !are_in_same_slot(&keys) && server.store.ring().is_none() {
-        return Err(RequestError::NoRing.into());
-    }
-    let is_atomic = server.is_atomic_across_slots();
-    // Decide which key comes first in `keys`. That key's slot is the *home slot*, whose leader executes the program.
-    match commands {
-        // `keys` is sorted. Put a blocking command's keys back in argument order, because its client waits at the source key's leader.
-        [blocked] if blocked.plan == Plan::Blocking && watched.is_empty() => {
-            keys = blocked.declared_stored_keys().unwrap_or_default();
-        }
-        // `choose` prefers the slot that this node's multi-slot transactions have used most in the current second.
-        _ if is_atomic && !are_in_same_slot(&keys) => server.home_slots.choose(&mut keys, server.store.now_ms()),
-        _ => {}
-    }
-    let is_read_only =
-        commands.iter().all(|command| command.outcome.is_some() || command.spec.access == Access::Read);
+    let keys = keys_with_home_first(server, commands, watched)?;
+    let unanswered = || commands.iter().filter(|command| command.outcome.is_none());
+    let is_read_only = unanswered().all(|command| match command.spec.access {
+        Access::All => !command.spec.is_flush(),
+        access => access == Access::Read,
+    });
+    program.uses_whole_database = unanswered().any(|command| command.spec.access == Access::All);
     // A command's `scope` holds the settings of its connection.
     let scope = commands.last().map(|command| command.scope).unwrap_or_default();
     program.options.protocol = scope.protocol.number();
-    program.options.multi_slot = is_atomic;
+    program.options.multi_slot = server.is_atomic_across_slots();
     let script = commands.iter().find(|command| command.spec.group == "scripting");
-    program.user = script.map(|script| caller_acl_line(script, server.store.level())).unwrap_or_default();
+    let restricted = script.or_else(|| unanswered().find(|command| command.spec.access == Access::All));
+    program.user = restricted.map(|command| caller_acl_line(command, server.store.level())).unwrap_or_default();
     program.options.write_quorum = script.map_or(0, |_| write_quorum(&*server.store));
-    let user = script.and_then(|script| script.user.clone());
+    let user = restricted.and_then(|command| command.user.clone());
     // A program's messages are sent only after the commit, so a PUBLISH inside a program cannot count its receivers, and replies 1.
     // PUBLISH is therefore deferred until after the commit. The exception is a program with a script: PUBLISH stays in the program,
     // so that its message and the script's messages are sent in order.
@@ -148,9 +156,9 @@ pub(super) async fn run_commands(
     }
     let mut replies = Vec::new().into_iter();
     if !(program.commands.is_empty() && program.watched.is_empty()) {
-        let run = run_program(server, program, keys, scope.consistency, user.as_deref(), is_read_only, origin);
-        let mut result =
-            run.await.inspect_err(|error| report_lost_events(server, error, commands, is_read_only))?;
+        let request = Request { origin, consistency: scope.consistency, user: user.as_deref(), is_read_only };
+        let result = run_program(server, program, keys, request).await;
+        let mut result = result.inspect_err(|error| report_lost_events(server, error, commands, is_read_only))?;
         result.publish(&*server.store, user.as_deref()).await?;
         if result.watched_changed {
             return Ok(false);
@@ -164,6 +172,34 @@ pub(super) async fn run_commands(
         });
     }
     Ok(true)
+}
+
+/// Returns the declared keys of a program. The slot of the first is the *home slot*, whose leader executes the program.
+fn keys_with_home_first(
+    server: &Server,
+    commands: &[&mut Command],
+    watched: &[WatchedKey],
+) -> Result<Vec<Bytes>, CommandError> {
+    let mut keys = declared_stored_keys(commands.iter().map(|command| &**command), watched);
+    // Atomicity across slots depends on the ring's data level, so fail if this node has no ring yet.
+    if !are_in_same_slot(&keys) && server.store.ring().is_none() {
+        return Err(RequestError::NoRing.into());
+    }
+    match commands {
+        // `keys` is sorted. Put a blocking command's keys back in argument order, because its client waits at the source key's leader.
+        [blocked] if blocked.plan == Plan::Blocking && watched.is_empty() => {
+            keys = blocked.declared_stored_keys().unwrap_or_default();
+        }
+        _ if commands.iter().any(|command| command.outcome.is_none() && command.spec.is_flush()) => {
+            keys.insert(0, flush_lock());
+        }
+        // `choose` prefers the slot that this node's multi-slot transactions have used most in the current second.
+        _ if server.is_atomic_across_slots() && !are_in_same_slot(&keys) => {
+            server.home_slots.choose(&mut keys, server.store.now_ms());
+        }
+        _ => {}
+    }
+    Ok(keys)
 }
 
 /// Disconnects the subscribers of keyspace events if a program has failed but may have committed. The program's
@@ -182,19 +218,16 @@ fn report_lost_events(server: &Server, error: &CommandError, commands: &[&mut Co
     }
 }
 
-/// Returns the stored form of the commands' keys and of the watched keys, or `None` if a command accesses keys that it does not
-/// name.
+/// Returns the stored form of the keys that the commands name, and of the watched keys.
 pub(super) fn declared_stored_keys<'a>(
     commands: impl IntoIterator<Item = &'a Command>,
     watched: &[WatchedKey],
-) -> Option<Vec<Bytes>> {
+) -> Vec<Bytes> {
     let mut keys: Vec<Bytes> = watched.iter().map(|watched| watched.key.clone()).collect();
-    for command in commands {
-        keys.extend(command.declared_stored_keys()?);
-    }
+    keys.extend(commands.into_iter().filter_map(Command::declared_stored_keys).flatten());
     keys.sort_unstable();
     keys.dedup();
-    Some(keys)
+    keys
 }
 
 pub(super) fn are_in_same_slot(keys: &[Bytes]) -> bool {
@@ -208,9 +241,9 @@ async fn portable_arguments(server: &Server, command: &Command) -> Result<Vec<By
     scripts::translate(&server.scripts, &*server.store, user, command.spec, command.arguments.clone()).await
 }
 
-/// Returns the permissions of the script's caller as a line of an ACL file. An empty string means unrestricted.
-fn caller_acl_line(script: &Command, level: u32) -> String {
-    match &script.user {
+/// Returns the permissions of a command's caller as a line of an ACL file. An empty string means unrestricted.
+fn caller_acl_line(command: &Command, level: u32) -> String {
+    match &command.user {
         Some(user) if user.has_all_permissions() => String::new(),
         Some(user) => user.to_acl_line_at(level),
         None => String::from("user nobody off"),
@@ -253,14 +286,27 @@ async fn run_program(
     server: &Server,
     mut program: Commands,
     mut keys: Vec<Bytes>,
-    consistency: Consistency,
-    user: Option<&User>,
-    is_read_only: bool,
-    origin: Origin,
+    request: Request<'_>,
 ) -> Result<ProgramResult, CommandError> {
+    let Request { origin, consistency, user, is_read_only } = request;
     program.options.seed = rand::random();
     program.options.returns_events = !is_read_only && server.broker.events.has_subscribers();
+    let _turn = match origin {
+        Origin::Exec(ExecOptions { large_since_ms: Some(_), cancel })
+            if !is_read_only && !are_in_same_slot(&keys) =>
+        {
+            let turn = Box::pin(cancel.run_until_cancelled(server.large_transactions.wait_for_turn(&keys)));
+            Some(turn.await.ok_or(CANCELLED)?)
+        }
+        _ => None,
+    };
+    let mut missing_listings =
+        if program.uses_whole_database { listings::needed_by(&program.commands) } else { Vec::new() };
     for _ in 0..ATTEMPTS_MAX {
+        if !missing_listings.is_empty() {
+            let listings = &mut program.options.listings;
+            Box::pin(listings::fetch(server, take(&mut missing_listings), listings, consistency, user)).await?;
+        }
         let bytes = program.bytes();
         // The encoded program is a copy of the commands, and of the scripts and functions that they name.
         let _reservation =
@@ -269,13 +315,7 @@ async fn run_program(
         let result = if keys.is_empty() {
             // No key is known, so there is no leader to ask. Run the program locally on an empty snapshot: it either finishes
             // without keys, or reports the keys that it needs.
-            let now_ms = server.store.now_ms();
-            let timestamp = Hlc::from_wall(now_ms);
-            let level = server.store.level();
-            let write_context = WriteContext { actor: placeholder_actor(), timestamp, now_ms, level };
-            let objects = Arc::new(HashMap::<Bytes, Object>::new());
-            let snapshot = Snapshot { objects, slot: None, write_context };
-            match server.store.run_on_snapshot(&encoded, snapshot).await? {
+            match server.store.run_on_snapshot(&encoded, empty_snapshot(server)).await? {
                 ProgramOutcome::Done { reply, .. } => ProgramResult::parse(reply)?,
                 ProgramOutcome::NeedsKeys(needed) => {
                     // Only the first key is certain to be needed. The others are guesses at what the program will need next.
@@ -283,10 +323,8 @@ async fn run_program(
                     continue;
                 }
             }
-        } else if is_read_only && program.options.multi_slot && !are_in_same_slot(&keys) {
-            ProgramResult::parse(server.store.read_atomically(keys.clone(), encoded, consistency).await?)?
         } else if program.options.multi_slot || are_in_same_slot(&keys) {
-            ProgramResult::parse(server.store.transact(keys.clone(), encoded, consistency).await?)?
+            ProgramResult::parse(transact(server, &keys, encoded, request).await?)?
         } else if server.refuses_cross_slot() {
             return Err(CommandError::CrossSlot);
         } else {
@@ -294,19 +332,17 @@ async fn run_program(
             server.across_slots.run(program.clone(), keys.clone(), consistency).await?
         };
         if result.missing_listings.is_empty() && result.other_slot_keys.is_empty() {
-            return Ok(result);
+            let is_skipped = program.uses_whole_database && result.replies.is_empty() && !result.watched_changed;
+            return if is_skipped { Err(CommandError::OlderLeader) } else { Ok(result) };
         }
         keys.extend(result.other_slot_keys);
-        if origin == Origin::Pipeline && !result.missing_listings.is_empty() {
-            // A listing is read outside the transaction, so it would lack the keys that earlier commands of this
-            // program create.
+        missing_listings = result.missing_listings;
+        if matches!(origin, Origin::Pipeline) && !missing_listings.is_empty() {
+            // A leader of version 0.11.0 would omit the keys that earlier commands of this program create.
             return Err(CommandError::Aborted(
                 AbortCause::Other,
                 String::from("ERR a script that lists keys must execute alone"),
             ));
-        }
-        for listing in result.missing_listings {
-            program.options.listings.push(list_keys(server, listing, consistency, user).await?);
         }
     }
     Err(CommandError::Aborted(
@@ -318,27 +354,46 @@ async fn run_program(
     ))
 }
 
-/// Lists the keys that match a script's pattern. The listing is not part of the transaction.
-async fn list_keys(
+fn empty_snapshot(server: &Server) -> Snapshot {
+    let now_ms = server.store.now_ms();
+    let timestamp = Hlc::from_wall(now_ms);
+    let write_context =
+        WriteContext { actor: placeholder_actor(), timestamp, now_ms, level: server.store.level() };
+    Snapshot { objects: Arc::new(HashMap::<Bytes, Object>::new()), slot: None, write_context }
+}
+
+/// Has the store execute an encoded program, and returns the reply.
+async fn transact(
     server: &Server,
-    listing: Listing,
-    consistency: Consistency,
-    user: Option<&User>,
-) -> Result<Listing, CommandError> {
-    if server.refuses_cross_slot() {
-        return Err(CommandError::CrossSlot);
-    }
-    let database = Database::from_number(listing.database).unwrap_or_default();
-    let store = Store { user, ..Store::new(&*server.store, Scope { consistency, database, ..Scope::default() }) };
-    let (keys, next) = match usize::try_from(listing.count).unwrap_or(usize::MAX).min(scan::COUNT_MAX) {
-        // A count of 0 requests all matching keys. The next cursor is then 0, which ends the scan.
-        0 => (scan::matching_keys(&store, &listing.pattern, listing.cursor).await?, 0),
-        count => {
-            let options = ScanOptions { pattern: Some(&listing.pattern), count, kind: None };
-            scan::scan_page(&store, listing.cursor, &options).await?
+    keys: &[Bytes],
+    program: Bytes,
+    request: Request<'_>,
+) -> Result<Bytes, CommandError> {
+    let store = &*server.store;
+    let is_large = matches!(request.origin, Origin::Exec(ExecOptions { large_since_ms: Some(_), .. }));
+    if request.is_read_only && !are_in_same_slot(keys) {
+        match store.run_without_locks(keys, &program).await {
+            Ok(Some(reply)) => return Ok(reply),
+            Ok(None) => {}
+            // The reads may have waited for another transaction.
+            Err(RequestError::TimedOut(_)) if is_large => {}
+            Err(error) => return Err(error.into()),
         }
+    }
+    let Origin::Exec(exec) = request.origin else {
+        return Ok(store.transact(keys.to_vec(), program, request.consistency).await?);
     };
-    Ok(Listing { keys, next, ..listing })
+    let deadline = is_large.then(|| Instant::now() + CONTENTION_TIME_MAX);
+    while !exec.cancel.is_cancelled() {
+        match store.exec(keys.to_vec(), program.clone(), request.consistency, exec.clone()).await {
+            Err(RequestError::Overloaded(_)) if exec.cancel.is_cancelled() => {}
+            Err(RequestError::Overloaded(_)) if deadline.is_some_and(|deadline| Instant::now() < deadline) => {
+                sleep(CONTENTION_DELAY).await;
+            }
+            result => return Ok(result?),
+        }
+    }
+    Err(CANCELLED)
 }
 
 /// Whether all watched keys are unchanged.

@@ -140,7 +140,7 @@ impl KeyValue for TransactionStore {
         let write_context = WriteContext { actor, timestamp, now_ms: NOW_MS, level: DATA_LEVEL_MAX };
         let slot = keys.first().map(|key| slot(key));
         let snapshot = Snapshot { objects: Arc::new(all.clone()), slot, write_context };
-        let ProgramOutcome::Done { reply, writes } =
+        let ProgramOutcome::Done { reply, writes, .. } =
             Runner::new(Arc::new(self.limits.clone())).run(&program, &snapshot)
         else {
             panic!("the snapshot contains all keys");
@@ -207,10 +207,6 @@ impl KeyValue for TransactionStore {
     }
 
     async fn flush(&self, _: Option<Database>) -> Result<bool, RequestError> {
-        unimplemented!()
-    }
-
-    async fn read_atomically(&self, _: Vec<Bytes>, _: Bytes, _: Consistency) -> Result<Bytes, RequestError> {
         unimplemented!()
     }
 

@@ -181,7 +181,7 @@ impl CrossSlotExecutor {
                 ProgramOutcome::Done { writes, .. } if mode == RunMode::DryRun && !writes.is_empty() => {
                     return Ok(RunOutcome::Unstored(std::mem::take(objects)));
                 }
-                ProgramOutcome::Done { reply, writes } => {
+                ProgramOutcome::Done { reply, writes, .. } => {
                     let may_reread = progress.slots.is_empty() && read_passes < READ_PASSES_MAX;
                     if may_reread && self.reread_unwritten_slots(objects, &writes, now_ms).await? {
                         keys_to_read = Vec::new();

@@ -365,7 +365,7 @@ mod tests {
                     ProgramOutcome::NeedsKeys(more) => {
                         self.objects.extend(more.into_iter().map(|key| (key, Object::default())))
                     }
-                    ProgramOutcome::Done { reply, writes } => {
+                    ProgramOutcome::Done { reply, writes, .. } => {
                         assert!(writes.iter().all(|(key, _)| slot(key) == slot(slot_key)));
                         self.objects.extend(writes);
                         return ProgramResult::parse(reply).unwrap();

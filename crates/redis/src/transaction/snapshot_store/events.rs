@@ -9,12 +9,7 @@ use std::mem::take;
 
 /// Maximum size of the keyspace events of a transaction. Further events are dropped, and the clients that would
 /// have received them are disconnected.
-const EVENTS_BYTES_MAX: usize = 1 << 20;
-/// Number of initial events to which `PRIORITY_EVENTS_BYTES_MAX` applies instead of `EVENTS_BYTES_MAX`. The higher limit keeps an
-/// atomic `EXEC` on long keys from losing events.
-const PRIORITY_EVENTS: usize = 10_000;
-/// Maximum total size of the first `PRIORITY_EVENTS` events.
-const PRIORITY_EVENTS_BYTES_MAX: usize = 8 << 20;
+const EVENTS_BYTES_MAX: usize = 16 << 20;
 
 impl SnapshotStore {
     /// Records the keyspace events of the command that was just executed, if some client listens to them.
@@ -38,7 +33,7 @@ impl SnapshotStore {
         let handler_events = take(&mut state.handler_events);
         for mut event in events.into_iter().chain(handler_events) {
             state.event_bytes += event.encoded_len();
-            if state.has_too_many_events() {
+            if state.event_bytes > EVENTS_BYTES_MAX {
                 state.lose_event(event.key);
                 continue;
             }
@@ -59,10 +54,5 @@ impl State {
         let known = markers.fold(0, |all, lost| all | lost);
         let marker = KeyEvent::lost(key);
         self.effects.events.extend((marker.lost_databases() & !known != 0).then_some(marker));
-    }
-
-    fn has_too_many_events(&self) -> bool {
-        let is_priority = self.effects.events.len() < PRIORITY_EVENTS;
-        self.event_bytes > if is_priority { PRIORITY_EVENTS_BYTES_MAX } else { EVENTS_BYTES_MAX }
     }
 }

@@ -1,6 +1,7 @@
 //! Records the keys that a transaction accesses although its snapshot lacks them. An empty object, the *placeholder*, stands in for
 //! each of them.
 
+use super::flush::emptied;
 use super::{ProgramEffects, SnapshotStore, State};
 use crate::protocol::error::CommandError;
 use bytes::Bytes;
@@ -61,6 +62,7 @@ impl State {
                 self.record_missing(key);
                 Object::default()
             });
+            let object = if self.has_flushed(key) { emptied(object) } else { object };
             self.objects.insert(key.clone(), object);
         }
         self.has_used_placeholder |= self.unread.contains(key);

@@ -15,6 +15,7 @@ use crate::replica::summary::{Counters, ObjectStats};
 use crate::replica::time::NodeClock;
 use crate::storage::{Committer, Engine, EngineError, FLUSH_TIMES_KEY, Keyspace, Mutation, Reader, Submitted};
 use announced::AnnouncedFlushes;
+pub(crate) use announced::Announcement;
 use annulus_store::database::Database;
 use bytes::Bytes;
 use dynamo::hlc::Hlc;

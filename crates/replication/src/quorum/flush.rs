@@ -9,11 +9,12 @@
 //!   is then later than that timestamp, so the transaction's writes are hidden.
 //! * The read reaches that node after `AnnounceFlush`. The transaction waits for `Flush`, and restarts.
 
-use super::Coordinator;
-use crate::peers::{Peer, PeerError, failure_reply};
-use crate::quorum::attempt::forward_timeout;
+use super::QuorumClient;
+use super::attempt::forward_timeout;
+use crate::peers::{Caller, Peer, PeerError, failure_reply};
+use crate::replica::Announcement;
 use crate::ring_state::InstalledRing;
-use crate::timing::{FLUSH_CUTOFF_MARGIN_MS, READ_LEASE_TERM};
+use crate::timing::{FLUSH_CUTOFF_MARGIN_MS, READ_LEASE_TERM, longest_transaction};
 use annulus_proto::v1::{AnnounceFlush, Flush, Read, failure, reply, request::Operation};
 use annulus_store::RequestError;
 use annulus_store::database::Database;
@@ -23,21 +24,22 @@ use dynamo::preference::MemberIndex;
 use dynamo::ring::{DATA_LEVEL_4, Member};
 use dynamo::transaction::{AcceptQuorum, ReplicaLists};
 use futures::stream::{FuturesUnordered, StreamExt};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
+use tokio_util::sync::CancellationToken;
 
 /// The requests in this file concern no partition, so they carry an empty key and no version of a preference list.
 const NO_PLACEMENT_EPOCH: u64 = 0;
 
 /// The cutoff of a flush, computed from the clocks that the nodes reported.
-struct Cutoff {
+pub(crate) struct Cutoff {
     /// Later than every reported clock, except those that are far ahead of the median.
-    timestamp: Hlc,
+    pub(crate) timestamp: Hlc,
     /// Whether `timestamp` is later than all reported clocks, without exception.
-    covers_all_clocks: bool,
+    pub(crate) covers_all_clocks: bool,
 }
 
 /// The members' responses to one message.
@@ -48,53 +50,106 @@ struct Responses {
     missing: BTreeMap<MemberIndex, String>,
 }
 
-impl Coordinator {
-    /// Hides the contents of `database`, or of all databases if it is `None`. Returns `false` if keys may remain. That happens if
-    /// the ring's data level is below 4, or if a node's clock is or was far ahead.
-    pub async fn flush_cluster(&self, database: Option<Database>) -> Result<bool, RequestError> {
-        if self.quorum.installed()?.view.ring().level < DATA_LEVEL_4 {
-            return Ok(false);
-        }
-        let is_flushed = |candidate: Database| match database {
-            Some(database) => candidate == database,
-            // `TRANSFERS` is the internal database for data in transit between hash slots.
-            None => candidate.is_client_database() || candidate == Database::TRANSFERS,
-        };
-        let id = rand::random();
-        let limits = &self.quorum.limits;
-        let announcement = AnnounceFlush { id, database: database.map(|database| database.number().into()) };
-        // Use half the timeout of the second phase, because transactions stay blocked while this phase waits for a hung node.
-        let announced = self.broadcast(&Operation::AnnounceFlush(announcement), limits.replica_timeout).await?;
-        let majorities = self.check_majorities(&announced);
-        let cutoff = Cutoff::from_clocks(announced.clocks.values().copied().collect());
-        // Refuse a cutoff that is far in the future. It would advance the clocks of all nodes, and no tombstone
-        // would be collected until real time had reached it.
-        let is_distant =
-            limits.guards_clock && cutoff.timestamp > self.quorum.replica.clock.now().plus_ms(Clock::DRIFT_MAX_MS);
-        if majorities.is_err() || is_distant {
-            // Cancel the flush: a `Flush` without cutoffs hides nothing, and unblocks transactions.
-            self.broadcast(&Operation::Flush(Flush { id, until: Vec::new() }), limits.replica_timeout).await?;
-            return majorities.map(|()| false);
-        }
+/// A flush between its two phases. Dropping it cancels the flush.
+pub(crate) struct AnnouncedFlush {
+    quorum: Arc<QuorumClient>,
+    pub(crate) id: u64,
+    databases: BTreeSet<Database>,
+    responses: Responses,
+    pub(crate) cutoff: Cutoff,
+    /// A transaction that starts to commit by this time can expect to finish before the announcement expires.
+    pub(crate) commit_by: Instant,
+    is_finished: bool,
+}
+
+impl AnnouncedFlush {
+    /// Executes the second phase.
+    pub(crate) async fn finish(mut self) -> Result<(), RequestError> {
+        let quorum = &self.quorum;
         // `until` has one cutoff per database. A cutoff of 0 hides nothing.
-        let until = Database::all().map(|database| if is_flushed(database) { cutoff.timestamp.0 } else { 0 });
-        let flush = Flush { id, until: until.collect() };
+        let cutoff_of = |database| if self.databases.contains(&database) { self.cutoff.timestamp.0 } else { 0 };
+        let flush = Flush { id: self.id, until: Database::all().map(cutoff_of).collect() };
         // The broadcast reaches only members of the ring. If this node is not a member, it applies the flush here.
-        if self.quorum.installed()?.me.is_none() {
-            self.quorum.replica.flushes.flush(&flush.until).await?;
+        if quorum.installed()?.me.is_none() {
+            quorum.replica.flushes.flush(&flush.until).await?;
         }
-        let mut flushed = self.broadcast(&Operation::Flush(flush), forward_timeout(limits)).await?;
+        self.is_finished = true;
+        let mut flushed = quorum.broadcast(&Operation::Flush(flush), forward_timeout(&quorum.limits)).await?;
         // Do not count nodes that missed the first phase. A transaction that read from such a node may have a timestamp after the
         // cutoff.
-        flushed.clocks.retain(|member, _| announced.clocks.contains_key(member));
-        flushed.missing.extend(announced.missing);
-        self.check_majorities(&flushed)?;
+        flushed.clocks.retain(|member, _| self.responses.clocks.contains_key(member));
+        flushed.missing.append(&mut self.responses.missing);
+        quorum.check_majorities(&flushed)?;
         if !flushed.missing.is_empty() {
             // A node that missed the flush may still serve reads under a lease. Wait until it has to renew the lease, at which
             // point it learns of the flush.
             tokio::time::sleep(READ_LEASE_TERM).await;
         }
-        Ok(cutoff.covers_all_clocks)
+        Ok(())
+    }
+}
+
+impl Drop for AnnouncedFlush {
+    fn drop(&mut self) {
+        let Some(installed) = self.quorum.ring.load().filter(|_| !self.is_finished) else { return };
+        self.quorum.replica.flushes.announced.end(self.id);
+        let members = &installed.view.ring().members;
+        for peer in members.iter().filter_map(|member| self.quorum.peers.by_index(member.index)) {
+            // A `Flush` without cutoffs hides nothing, and unblocks transactions.
+            let cancellation = Operation::Flush(Flush { id: self.id, until: Vec::new() });
+            let _ = peer.send(Bytes::new(), NO_PLACEMENT_EPOCH, cancellation, drop);
+        }
+    }
+}
+
+impl QuorumClient {
+    /// Hides the contents of `database`, or of all databases if it is `None`. Returns `false` if keys may remain. That happens if
+    /// the ring's data level is below 4, or if a node's clock is or was far ahead.
+    pub async fn flush_cluster(self: &Arc<Self>, database: Option<Database>) -> Result<bool, RequestError> {
+        let databases = Database::flushed_by(database).collect();
+        let Some(flush) = self.announce_flush(databases, /* transaction_time */ None).await? else {
+            return Ok(false);
+        };
+        let covers_all_clocks = flush.cutoff.covers_all_clocks;
+        flush.finish().await.map(|()| covers_all_clocks)
+    }
+
+    /// Executes the first phase of a flush. Returns `None` if no cutoff can be used. With `transaction_time`, the flush is part of a
+    /// transaction, which has that long until it must start to commit.
+    pub(crate) async fn announce_flush(
+        self: &Arc<Self>,
+        databases: BTreeSet<Database>,
+        transaction_time: Option<Duration>,
+    ) -> Result<Option<AnnouncedFlush>, RequestError> {
+        if self.installed()?.view.ring().level < DATA_LEVEL_4 {
+            return Ok(None);
+        }
+        let announcement = AnnounceFlush {
+            id: rand::random(),
+            database: databases.first().filter(|_| databases.len() == 1).map(|only| only.number().into()),
+            transaction_ms: transaction_time.map_or(0, |time| time.as_millis().try_into().unwrap_or(u32::MAX)),
+        };
+        let commit_by = Instant::now() + transaction_time.unwrap_or_default();
+        // Use half the timeout of the second phase, because transactions stay blocked while this phase waits for a hung node.
+        let responses =
+            self.broadcast(&Operation::AnnounceFlush(announcement), self.limits.replica_timeout).await?;
+        let cutoff = Cutoff::from_clocks(responses.clocks.values().copied().collect());
+        let id = announcement.id;
+        let flush = AnnouncedFlush {
+            quorum: self.clone(),
+            id,
+            databases,
+            responses,
+            cutoff,
+            commit_by,
+            is_finished: false,
+        };
+        self.check_majorities(&flush.responses)?;
+        // Refuse a cutoff that is far in the future. It would advance the clocks of all nodes, and no tombstone
+        // would be collected until real time had reached it.
+        let latest = self.replica.clock.now().plus_ms(Clock::DRIFT_MAX_MS);
+        let is_distant = self.limits.guards_clock && flush.cutoff.timestamp > latest;
+        Ok((!is_distant).then_some(flush))
     }
 
     /// Learns of any acknowledged flushes that this node has missed while it was paused or partitioned. Only requests without a
@@ -104,7 +159,7 @@ impl Coordinator {
     /// of any one list overlaps that majority, so this function waits for only that many replies. If too few peers respond, the
     /// caller continues with the flushes that this node knows of.
     pub async fn catch_up_on_flushes(&self, installed: &InstalledRing) {
-        let peers = &self.quorum.peers;
+        let peers = &self.peers;
         let is_me = |member: &&MemberIndex| installed.me == Some(**member);
         let is_up = |member: &&MemberIndex| peers.is_up(installed, **member);
         let half = |list: &[MemberIndex]| list.len().div_ceil(2);
@@ -115,19 +170,19 @@ impl Coordinator {
         let others = list.iter().filter(|member| !is_me(member)).filter_map(|member| peers.by_index(*member));
         let responses =
             others.map(ping).collect::<FuturesUnordered<_>>().filter(|has_responded| ready(*has_responded));
-        let _ = timeout(self.quorum.limits.replica_timeout, responses.take(needed).count()).await;
+        let _ = timeout(self.limits.replica_timeout, responses.take(needed).count()).await;
     }
 
     /// Sends a message to all reachable members, and collects their responses. It normally does not wait for unfit
     /// peers. It waits for them only while the responses so far lack a majority in some partition.
     async fn broadcast(&self, message: &Operation, wait_max: Duration) -> Result<Responses, RequestError> {
-        let installed = self.quorum.installed()?;
+        let installed = self.installed()?;
         let send = async |member: &Member| {
             let clock = timeout(wait_max, self.send_to_member(&installed, member, message.clone())).await;
             (member.index, clock.unwrap_or_else(|elapsed| Err(elapsed.to_string())))
         };
         let members = &installed.view.ring().members;
-        let ranking = self.quorum.peers.ranking();
+        let ranking = self.peers.ranking();
         let mut responses = Responses::default();
         let mut replies = FuturesUnordered::new();
         let is_optional = |member| ranking.is_unfit(member) && installed.me != Some(member);
@@ -155,7 +210,7 @@ impl Coordinator {
     /// quorum then includes one of these replicas. A node that did not respond learns of the flush with the first reply that it
     /// gets from an informed node.
     fn check_majorities(&self, Responses { clocks, missing }: &Responses) -> Result<(), RequestError> {
-        let installed = self.quorum.installed()?;
+        let installed = self.installed()?;
         let ring = installed.view.ring();
         for AcceptQuorum { list, required: need, .. } in
             ring.partitions.iter().flat_map(|placement| ReplicaLists::of(ring, placement).accepting)
@@ -178,10 +233,12 @@ impl Coordinator {
     ) -> Result<Hlc, String> {
         let is_local = installed.me == Some(member.index);
         let response = match message {
-            Operation::AnnounceFlush(announcement) if is_local => self.handle_announce_flush(announcement),
+            Operation::AnnounceFlush(announcement) if is_local => {
+                self.handle_announce_flush(announcement, &Caller::default())
+            }
             Operation::Flush(flush) if is_local => self.handle_flush(&flush).await,
             message => {
-                let peer = self.quorum.peers.by_incarnation(member.incarnation);
+                let peer = self.peers.by_incarnation(member.incarnation);
                 let peer = peer.ok_or_else(|| PeerError::Down.to_string())?;
                 if !peer.is_up() {
                     // Send `Flush` anyway. A peer that is merely paused may receive `AnnounceFlush` when it resumes. Without
@@ -202,16 +259,25 @@ impl Coordinator {
     }
 
     /// Handles the first phase: blocks transactions, and returns this node's clock.
-    pub fn handle_announce_flush(&self, AnnounceFlush { id, database }: AnnounceFlush) -> reply::Result {
-        let replica = &self.quorum.replica;
-        let deadline = Instant::now() + forward_timeout(&self.quorum.limits);
-        replica.flushes.announced.announce(id, database.and_then(Database::from_number), deadline);
+    pub fn handle_announce_flush(&self, request: AnnounceFlush, caller: &Caller) -> reply::Result {
+        let replica = &self.replica;
+        let is_exclusive = request.transaction_ms > 0;
+        let transaction_time =
+            Duration::from_millis(request.transaction_ms.into()).min(longest_transaction(&self.limits));
+        replica.flushes.announced.announce(Announcement {
+            id: request.id,
+            database: request.database.and_then(Database::from_number),
+            is_exclusive,
+            deadline: Instant::now() + forward_timeout(&self.limits) + transaction_time,
+            // An exclusive flush may block all clients for long, so it ends as soon as its sender is gone.
+            ended: if is_exclusive { caller.child_token() } else { CancellationToken::new() },
+        });
         reply::Result::Now(replica.clock.time_for_flush().0)
     }
 
     /// Handles the second phase: hides the values up to the cutoff, and unblocks transactions.
     pub async fn handle_flush(&self, flush: &Flush) -> reply::Result {
-        let replica = &self.quorum.replica;
+        let replica = &self.replica;
         let stored = replica.flushes.flush(&flush.until).await;
         let was_still_blocking = replica.flushes.announced.end(flush.id);
         match stored {
@@ -219,7 +285,7 @@ impl Coordinator {
             Ok(()) => {
                 failure_reply(failure::Code::Unavailable, "the flush arrived too late: modified keys may remain")
             }
-            Err(error) => self.quorum.error_reply(error),
+            Err(error) => self.error_reply(error),
         }
     }
 }
