@@ -23,7 +23,8 @@ const OTHER_PORT_OFFSETS: [u16; 3] = [1000, 2000, 3000];
 
 fn start_ring(limit: &str) -> anyhow::Result<Ring> {
     raise_own_open_files()?;
-    let (dir, resp_port) = (tempfile::tempdir()?, free_ports()?);
+    let dir = tempfile::tempdir()?;
+    let resp_port = free_ports()?;
     let program = with_open_files(&node_binary()?, limit);
     // Small write buffers are flushed sooner.
     let environment = [("ANNULUS_MEMORY_BYTES", "268435456")];
@@ -108,7 +109,8 @@ impl Drop for Running {
 /// never responds.
 #[test]
 fn operator_and_plugin_raise_their_limit_of_open_files() -> anyhow::Result<()> {
-    let (server, dir) = (TcpListener::bind("127.0.0.1:0")?, tempfile::tempdir()?);
+    let server = TcpListener::bind("127.0.0.1:0")?;
+    let dir = tempfile::tempdir()?;
     let config = serde_json::json!({
         "current-context": "test",
         "contexts": [{"name": "test", "context": {"cluster": "test"}}],
@@ -133,9 +135,11 @@ fn operator_and_plugin_raise_their_limit_of_open_files() -> anyhow::Result<()> {
 #[ignore = "slow: make unit-system"]
 fn connections_to_the_progress_port_leave_files_for_the_archiver() -> anyhow::Result<()> {
     let ring = start_ring(USUAL_OPEN_FILES)?;
-    let (bucket, port) = (tempfile::tempdir()?, ring.resp_port + 9);
+    let bucket = tempfile::tempdir()?;
+    let port = ring.resp_port + 9;
     let mut command = with_open_files(&node_binary()?, LOW_HARD_LIMIT);
-    let (url, address) = (format!("file://{}", bucket.path().display()), format!("127.0.0.1:{port}"));
+    let url = format!("file://{}", bucket.path().display());
+    let address = format!("127.0.0.1:{port}");
     let archiver =
         Running(tool_command(&mut command, &ring, &["archive", "--to", &url, "--http", &address])?.spawn()?);
     eventually(TIMEOUT, || Ok(TcpStream::connect(("127.0.0.1", port))?))?;

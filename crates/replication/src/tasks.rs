@@ -196,7 +196,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn task_that_panics_or_returns_is_restarted_with_a_backoff() {
-        let (tasks, starts) = (Tasks::default(), Arc::new(Mutex::new(Vec::new())));
+        let tasks = Tasks::default();
+        let starts = Arc::new(Mutex::new(Vec::new()));
         let started = Instant::now();
         tasks.spawn("task", &starts, move |starts| async move {
             starts.lock().push(started.elapsed().as_millis() / 100);
@@ -236,7 +237,8 @@ mod tests {
 
     #[tokio::test]
     async fn end_of_an_essential_task_is_a_failure_unless_it_was_stopped() {
-        let (tasks, stopped) = (Tasks::default(), CancellationToken::new());
+        let tasks = Tasks::default();
+        let stopped = CancellationToken::new();
         stopped.cancel();
         tasks.spawn_essential("first", &stopped, async {}).await.unwrap();
         tasks.spawn_essential("second", &CancellationToken::new(), async {});

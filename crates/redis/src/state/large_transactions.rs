@@ -1,7 +1,7 @@
 //! Makes this node's large transactions take turns, in the order of their arrival, if they share a hash slot.
 //!
-//! Two transactions that lock a hundred slots each are likely to conflict. The younger one then releases its locks and retries, so many
-//! of them would spend all CPU time on retries. Here they wait without a lock or a timeout. Only those of different nodes still compete.
+//! Two transactions that lock a hundred slots each are likely to conflict. The younger one then releases its locks and retries. Under
+//! load, retries would take all CPU time. Here transactions wait without a lock or a timeout. Only those of different nodes still compete.
 
 use crate::store::OTHER_SLOTS_MAX;
 use bytes::Bytes;

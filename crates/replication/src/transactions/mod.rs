@@ -205,7 +205,7 @@ impl Transactions {
         large_since_ms: Option<u64>,
         cancel: CancellationToken,
     ) -> Result<Bytes, RequestError> {
-        // A transaction on so many slots cannot share a batch. Executing it here saves forwarding it and its reply.
+        // Above `OTHER_SLOTS_MAX`, a transaction cannot share a batch. Executing it here saves forwarding it and its reply.
         if large_since_ms.is_some()
             && keys.first() != Some(&flush_lock())
             && BTreeSet::from_iter(keys.iter().map(|key| slot(key))).len() > OTHER_SLOTS_MAX
