@@ -158,6 +158,7 @@ fn build_status(service: &ControlService, unreachable: &[Arc<Peer>]) -> NodeStat
         commit_age_ms: u64::try_from(service.peers.diagnosis().commit_age.as_millis()).unwrap_or(u64::MAX),
         hint_targets: service.replica.hints.targets().into_iter().map(uuid_bytes).collect(),
         keeps_refused_hints_for_quorum: true,
+        protocol: annulus_proto::PROTOCOL,
         database_keys: overview.databases.to_vec(),
     }
 }

@@ -141,6 +141,7 @@ impl Control for Service {
             commit: String::from(annulus_version::commit()),
             credentials: self.tls.as_ref().map(|tls| tls.fingerprint()).unwrap_or_default(),
             certificate_error: self.tls.as_ref().and_then(|tls| tls.error()).unwrap_or_default(),
+            protocol: annulus_proto::PROTOCOL,
             quarantine: Some(Quarantine {
                 reason: (*reason).into(),
                 message: message.clone(),

@@ -80,6 +80,9 @@ pub const DATA_LEVEL_CHUNKS: u32 = DATA_LEVEL_6;
 /// The level from which a policy may enable the [key log](Policy::key_log), and an archive may be restored.
 pub const DATA_LEVEL_ARCHIVE: u32 = DATA_LEVEL_6;
 
+/// The data level at which this release runs. Nodes open the data of earlier levels, but serve only under a ring of this level.
+pub const DATA_LEVEL: u32 = 6;
+
 /// The highest data level that this release can read.
 pub const DATA_LEVEL_MAX: u32 = DATA_LEVEL_6;
 
