@@ -7,6 +7,7 @@
 //! a new incarnation.
 
 use annulus_proto::v1::{SignedRing, quarantine::Reason};
+use annulus_replication::replica::check_records;
 use annulus_replication::ring_state::{self, is_retired};
 use annulus_replication::storage::{
     DataDirectory, DirectoryError, Engine, EngineError, FjallEngine, FjallOptions, Keyspace, ScanRange,
@@ -88,7 +89,8 @@ impl Volume {
         let incarnation = Some(directory.incarnation());
         let report =
             |reason, message, ring| Report { reason, message, incarnation, cluster: Some(stored_cluster), ring };
-        let engine = match FjallEngine::open(&directory.data(), options) {
+        let engine = FjallEngine::open(&directory.data(), options);
+        let engine = match engine.and_then(|engine| check_records(&engine).map(|()| engine)) {
             Err(EngineError::Corrupt(corruption)) => {
                 let report = report(Reason::Corrupt, corruption, None);
                 return Ok(Self::Unusable(Box::new(Unusable {
@@ -293,6 +295,19 @@ mod tests {
         let temp_dir = tempfile::tempdir().unwrap();
         drop(open_usable(temp_dir.path(), Uuid::new_v4()));
         drop(open_usable(temp_dir.path(), Uuid::new_v4()));
+    }
+
+    #[test]
+    fn transaction_record_that_cannot_be_decoded_is_reported_as_corruption() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let cluster = Uuid::new_v4();
+        let (directory, engine) = open_usable(temp_dir.path(), cluster);
+        let key = Bytes::from_static(&[0, 7]);
+        engine.commit(&[Mutation::Put { space: Keyspace::Slots, key, value: Bytes::from_static(b"?") }]).unwrap();
+        drop((engine, directory));
+        let report = open_unusable(temp_dir.path(), cluster).report;
+        assert_eq!(report.reason, Reason::Corrupt);
+        assert!(report.message.contains("hash slot 7"), "{}", report.message);
     }
 
     #[test]

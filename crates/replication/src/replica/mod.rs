@@ -46,7 +46,7 @@ mod table;
 mod time;
 mod timestamps;
 
-pub use acceptor::Acceptor;
+pub use acceptor::{Acceptor, check_records};
 pub use data::{CoordinatedWrite, LocalRead, ObjectStore, OnTransactionalKey};
 pub use error::{ReplicaError, durable};
 pub(crate) use flush::Announcement;

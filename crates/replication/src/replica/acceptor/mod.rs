@@ -13,6 +13,8 @@ mod records;
 mod stored_replies;
 mod undecided;
 
+pub use records::check_records;
+
 use crate::invariant::Invariant;
 use crate::replica::data::{Foundation, ObjectStore};
 use crate::replica::error::ReplicaError;

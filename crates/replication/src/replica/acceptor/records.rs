@@ -2,7 +2,7 @@
 
 use crate::replica::error::ReplicaError;
 use crate::replica::table::Table;
-use crate::storage::{EngineError, Keyspace, ScanRange};
+use crate::storage::{Engine, EngineError, Keyspace, ScanRange};
 use bytes::Bytes;
 use dynamo::object::CodecError;
 use dynamo::token::SLOTS;
@@ -42,15 +42,13 @@ impl Records {
             }
         };
         let mut large_receipts = BTreeMap::new();
-        table.reader.engine().visit(Keyspace::Slots, &ScanRange::everything(), &mut |key, record| {
-            let record = Record::decode(Bytes::copy_from_slice(record)).unwrap_or_default();
+        visit_records(table.reader.engine().as_ref(), |key, record| {
             if record.undecided().is_some() {
                 mark(&undecided, key);
             }
             if record.receipts_bytes() > IDLE_RECEIPTS_BYTES_MAX {
                 large_receipts.extend(slot_of_key(key).map(|slot| (slot, Instant::now())));
             }
-            ControlFlow::Continue(())
         })?;
         // A rollback may restore a record whose batch is undecided.
         table.overlay.on_rollback({
@@ -105,6 +103,35 @@ impl Records {
     }
 }
 
+/// Checks that the transaction record of each hash slot can be decoded, as opening a replica requires.
+///
+/// # Errors
+/// Fails with [`EngineError::Corrupt`] if a record cannot be decoded, and with another error if the engine cannot be read.
+pub fn check_records(engine: &dyn Engine) -> Result<(), EngineError> {
+    visit_records(engine, |_, _| {})
+}
+
+/// Passes each stored record to `visit`, with its key. A record that cannot be decoded is an error, because it may hold a promise
+/// or a committed batch. Treating it as empty could lose that batch's writes.
+fn visit_records(engine: &dyn Engine, mut visit: impl FnMut(&[u8], &Record)) -> Result<(), EngineError> {
+    let mut result = Ok(());
+    engine.visit(Keyspace::Slots, &ScanRange::everything(), &mut |key, encoded| match Record::decode(
+        Bytes::copy_from_slice(encoded),
+    ) {
+        Ok(record) => {
+            visit(key, &record);
+            ControlFlow::Continue(())
+        }
+        Err(error) => {
+            let slot = slot_of_key(key).unwrap_or_default();
+            let message = format!("the transaction record of hash slot {slot} cannot be decoded: {error}");
+            result = Err(EngineError::Corrupt(message));
+            ControlFlow::Break(())
+        }
+    })?;
+    result
+}
+
 pub(super) type SlotKey = [u8; 2];
 
 pub(super) fn slot_key(slot: u16) -> SlotKey {
@@ -123,4 +150,34 @@ pub(super) fn decode(record: Option<Bytes>) -> Result<Record, CodecError> {
 /// Like [`decode`], for [`Record::decode_header`].
 pub(super) fn decode_header(record: Option<&[u8]>) -> Result<(BallotNumber, bool), CodecError> {
     record.map_or_else(|| Ok(Default::default()), Record::decode_header)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::replica::table::Overlay;
+    use crate::storage::{Committer, MemoryEngine, Mutation, Reader};
+    use annulus_store::config::Limits;
+
+    /// Opens the records of a store in which slot 7 has this encoded record.
+    async fn open_with(record: Bytes) -> Result<(), EngineError> {
+        let engine: Arc<dyn Engine> = Arc::new(MemoryEngine::default());
+        let key = Bytes::copy_from_slice(&slot_key(7));
+        engine.commit(&[Mutation::Put { space: Keyspace::Slots, key, value: record }]).unwrap();
+        let committer = Committer::start(engine.clone(), &Limits::default(), |_, _| {}).unwrap();
+        let cache_bytes = 0;
+        let reader = Reader::new(engine, cache_bytes).unwrap();
+        let table = Table::new(reader, committer.clone(), Overlay::new(Keyspace::Slots, cache_bytes));
+        let opened = Records::open(table).map(drop);
+        committer.close().await;
+        opened
+    }
+
+    #[tokio::test]
+    async fn record_that_cannot_be_decoded_is_corruption() {
+        let record = Record::default().encode();
+        assert_eq!(open_with(record.clone()).await, Ok(()));
+        let opened = open_with(record.slice(..record.len() - 1)).await;
+        assert!(matches!(&opened, Err(EngineError::Corrupt(message)) if message.contains("slot 7")), "{opened:?}");
+    }
 }
