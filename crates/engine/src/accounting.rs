@@ -1,6 +1,6 @@
 //! Divides the free disk space among writes, deletions and compaction, and proposes the next full compaction.
 //!
-//! A store consists of several LSM trees. At data level 5, the keys are divided among 16 of them, the *shards*. A *full compaction*
+//! A store consists of several LSM trees. The keys are divided among 16 of them, the *shards*. A *full compaction*
 //! rewrites one whole tree to drop its *garbage*: deleted and overwritten entries.
 //!
 //! As the disk fills, writes are rejected before deletions. A write is accepted only if enough space remains to compact the

@@ -28,9 +28,7 @@ pub enum Keyspace {
     Slots,
     /// The index of the objects that expire or are deleted. Every key starts with [`INDEX_PREFIX`].
     ///
-    /// On disk, the index shares the tree of [`Slots`](Keyspace::Slots), where earlier releases ignore it. A tree
-    /// of its own would be a problem after a rollback: an earlier release never flushes a tree that it does not
-    /// know, and so could not delete any journal.
+    /// On disk, the index shares the tree of [`Slots`](Keyspace::Slots).
     Index,
 }
 
@@ -229,8 +227,6 @@ pub struct LiveDataReport<'a> {
     pub hints: LiveData,
     /// How many of the free bytes that [`Engine::disk`] reports the node keeps in reserve. Only a cache stores new data in part of them.
     pub reserve_bytes: u64,
-    /// Whether the engine may split the data into shards. Versions before 0.6.0 cannot open sharded data.
-    pub may_split: bool,
 }
 
 /// An error from a storage engine.

@@ -1,8 +1,7 @@
 //! The on-disk engine, built on fjall, a log-structured merge tree (LSM tree).
 //!
-//! A store has one LSM tree for each [`Keyspace`]. User data starts in a single *unsharded* tree. At data level 5, a background task
-//! called the *split* divides that data by token range among `SHARDS` trees, the *shards*. Versions before 0.6.0 cannot read a store
-//! that has been split.
+//! A store has one LSM tree for each [`Keyspace`]. User data starts in a single *unsharded* tree. Once there is enough free
+//! space, a background task called the *split* divides that data by token range among `SHARDS` trees, the *shards*.
 
 use crate::accounting::Accounting;
 use crate::compaction::{self, Compactions};
@@ -192,6 +191,26 @@ impl FjallEngine {
         }
     }
 
+    /// Records the amounts of live data, and returns that of each shard.
+    pub(super) fn record_live_data(&self, report: &LiveDataReport<'_>) -> [LiveData; SHARDS] {
+        let store = &self.store;
+        let complete_shards = self.store.view().boundary.complete_shards();
+        self.accounting.node_reserve_bytes.store(report.reserve_bytes, Relaxed);
+        *store.tree(Keyspace::Hints).live.lock() = Some(report.hints);
+        let live: [LiveData; SHARDS] = std::array::from_fn(|shard| (report.data)(layout::token_range(shard)));
+        let total = LiveData {
+            items: live.iter().map(|live| live.items).sum(),
+            bytes: live.iter().map(|live| live.bytes).sum(),
+        };
+        // The tree of `Keyspace::Data` is the unsharded tree. Its amount of live data is known only until the split starts.
+        *store.tree(Keyspace::Data).live.lock() = store.shards.get().is_none().then_some(total);
+        // A shard's amount is known only once the split has moved all of the shard's keys.
+        for (tree, live) in store.shards.get().into_iter().flatten().zip(live).take(complete_shards) {
+            *tree.live.lock() = Some(live);
+        }
+        live
+    }
+
     /// Resumes an interrupted split, or starts a new split if the disk has enough space. Does nothing if this process has already
     /// started the split. `live` has the amount of live data in each shard.
     fn start_split(&self, live: &[LiveData]) {
@@ -291,24 +310,8 @@ impl Engine for FjallEngine {
     }
 
     fn report_live_data(&self, report: &LiveDataReport<'_>) {
-        let store = &self.store;
-        let complete_shards = self.store.view().boundary.complete_shards();
-        self.accounting.node_reserve_bytes.store(report.reserve_bytes, Relaxed);
-        *store.tree(Keyspace::Hints).live.lock() = Some(report.hints);
-        let live: [LiveData; SHARDS] = std::array::from_fn(|shard| (report.data)(layout::token_range(shard)));
-        let total = LiveData {
-            items: live.iter().map(|live| live.items).sum(),
-            bytes: live.iter().map(|live| live.bytes).sum(),
-        };
-        // The tree of `Keyspace::Data` is the unsharded tree. Its amount of live data is known only until the split starts.
-        *store.tree(Keyspace::Data).live.lock() = store.shards.get().is_none().then_some(total);
-        // A shard's amount is known only once the split has moved all of the shard's keys.
-        for (tree, live) in store.shards.get().into_iter().flatten().zip(live).take(complete_shards) {
-            *tree.live.lock() = Some(live);
-        }
-        if report.may_split {
-            self.start_split(&live);
-        }
+        let live = self.record_live_data(report);
+        self.start_split(&live);
     }
 
     fn health(&self) -> Result<(), EngineError> {

@@ -3,7 +3,7 @@
 //! A compaction writes its output before it deletes its input. fjall, the LSM engine, starts compactions when it opens a store, and
 //! cannot continue after one has run out of disk space. A store without space for compaction is therefore opened read-only.
 //!
-//! Each fjall keyspace is one LSM tree. From data level 5 on, the data is split into several trees, the *shards*.
+//! Each fjall keyspace is one LSM tree. The data is split into several trees, the *shards*.
 
 use crate::corruption::{OpenError, read_error};
 use crate::engine::DiskSpace;

@@ -20,7 +20,7 @@ use xxhash_rust::xxh3::Xxh3;
 
 /// The file by which fjall recognizes an existing store.
 const VERSION_FILE: &str = "version";
-/// The file that lists the keyspace IDs of the *shards*. At data level 5, a node's data is split from one keyspace into several
+/// The file that lists the keyspace IDs of the *shards*. A node's data is split from one keyspace into several
 /// shards.
 const SHARDS_FILE: &str = "shards";
 /// Number of keyspaces in a store that version 0.1.0 created. Such a store lacks [`Keyspace::Slots`], but the count includes fjall's

@@ -1,7 +1,7 @@
 //! Maps each key of [`Keyspace::Data`](crate::Keyspace::Data) to the LSM tree that stores it. A key starts with its *token*, its
 //! 64-bit position on the ring, in big-endian order.
 //!
-//! A store starts with one *unsharded* tree, which every release can open. At data level 5, that tree is split into [`SHARDS`]
+//! A store starts with one *unsharded* tree. That tree is split into [`SHARDS`]
 //! trees, the *shards*. The top bits of a key's token choose its shard. The split moves the keys in key order, so one key, the
 //! [`SplitBoundary`], describes the layout at any moment.
 

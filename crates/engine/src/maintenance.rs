@@ -227,9 +227,7 @@ impl Maintenance {
         // `last_sync` records which memtables received the commits in each journal, but only since the store was opened. For earlier
         // commits, rely on the existing file.
         let recorded = NeededJournal::read(directory).filter(|recorded| recorded.journal == journal);
-        // Releases before 0.6.0 expect the file to have an entry for each of their trees, of which `Slots` is the last.
-        let padded_tree_count = self.store.tree(Keyspace::Slots).id();
-        let mut needed = NeededJournal::new(journal, padded_tree_count);
+        let mut needed = NeededJournal::new(journal);
         for tree in self.store.managed_trees() {
             // Read the version first: if a flush replaces it concurrently, the recorded version is obsolete and has no effect.
             let version = tree.version();

@@ -26,10 +26,9 @@ pub(super) struct NeededJournal {
 }
 
 impl NeededJournal {
-    /// Creates a record that lists no tree yet. `versions` is padded to `keyspace_count` elements, because Annulus releases before
-    /// 0.6.0 expect an element for each of their keyspaces.
-    pub(super) fn new(journal: u64, keyspace_count: u64) -> Self {
-        Self { journal, versions: (0..keyspace_count).map(|_| NO_VERSION).collect() }
+    /// Creates a record that lists no tree yet.
+    pub(super) fn new(journal: u64) -> Self {
+        Self { journal, versions: Vec::new() }
     }
 
     /// Reads the record. Returns `None` if it is missing or unreadable.

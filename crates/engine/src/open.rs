@@ -1,6 +1,6 @@
 //! Creates and opens the *store*: a database of fjall, the LSM engine.
 //!
-//! The store has one LSM tree for each [`Keyspace`]. From data level 5, the data keyspace is gradually split into [`SHARDS`] more
+//! The store has one LSM tree for each [`Keyspace`]. The data keyspace is gradually split into [`SHARDS`] more
 //! trees, the *shards*. The [`SplitBoundary`] records how far the split has advanced.
 
 use crate::corruption::{OpenError, is_corruption};

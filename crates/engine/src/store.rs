@@ -1,7 +1,7 @@
 //! The LSM trees of an open store, and the reads, writes and flushes that the engine and its background threads share.
 //!
 //! The trees are in one database of fjall, an LSM library that calls a tree a keyspace and its write-ahead log a journal. Each
-//! [`Keyspace`] has one tree. The tree of [`Keyspace::Data`] is the *unsharded tree*. At data level 5, a background task, the
+//! [`Keyspace`] has one tree. The tree of [`Keyspace::Data`] is the *unsharded tree*. A background task, the
 //! *split*, moves its entries in key order to 16 other trees, the *shards*. Keys below the [`SplitBoundary`] have been moved.
 //!
 //! A *commit* atomically applies a list of [`Mutation`]s, each of which puts or removes one key.

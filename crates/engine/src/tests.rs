@@ -3,7 +3,7 @@
 //!
 //! The engine is built on fjall, an LSM library that calls a tree a keyspace and its write-ahead log a journal. The tests call
 //! `report_live_data` to tell the engine how much data is live, as a node does. The engine estimates its garbage from such a report,
-//! and starts the split if the report has `may_split` set.
+//! and starts the split. A test that needs an unsharded store calls only `record_live_data`.
 
 use crate::inspection::list_journals;
 use crate::layout::{SHARDS, SplitBoundary};
@@ -106,12 +106,12 @@ impl Model {
 
     fn report_live_data(&self) {
         let data = |tokens| self.live_data(tokens);
-        self.engine.report_live_data(&LiveDataReport {
-            data: &data,
-            hints: LiveData::default(),
-            reserve_bytes: 0,
-            may_split: self.may_split,
-        });
+        let report = LiveDataReport { data: &data, hints: LiveData::default(), reserve_bytes: 0 };
+        if self.may_split {
+            self.engine.report_live_data(&report);
+        } else {
+            self.engine.record_live_data(&report);
+        }
     }
 
     fn table_bytes(&self) -> u64 {

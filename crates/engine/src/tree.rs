@@ -1,7 +1,7 @@
 //! One LSM tree of a store: how it is created, compacted and measured.
 //!
 //! fjall, the storage library, calls an LSM tree a `fjall::Keyspace`. A store has one tree for each of its own [`Keyspace`]s: data,
-//! hints and so on. At data level 5, the data moves from its single *unsharded* tree into [`SHARDS`] trees, the *shards*.
+//! hints and so on. The data moves from its single *unsharded* tree into [`SHARDS`] trees, the *shards*.
 
 use crate::engine::{Keyspace, LiveData};
 use crate::headroom::leveled_output_bytes;
@@ -170,7 +170,7 @@ impl Tree {
     /// would then never be deleted.
     ///
     /// A shard's marker is a value, so it survives compaction. Its key is outside the shard's range, so reads never look for it.
-    /// Other trees get a tombstone, because releases before 0.6.0 would read a value as data.
+    /// Other trees get a tombstone, because a scan would return a value as data.
     pub(super) fn add_marker(&self, batch: &mut OwnedWriteBatch) {
         match self.shard {
             Some(shard) => batch.insert(&self.keyspace, out_of_range_key(shard), []),

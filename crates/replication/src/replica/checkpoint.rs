@@ -3,10 +3,8 @@
 //! values as of one record, and startup replays the later records. A background task periodically *folds* the log: it applies the
 //! records to the checkpoint and then deletes the records. A clean shutdown also writes a checkpoint and deletes the records.
 //!
-//! The checkpoint is valid only together with its *header*, under the key `sums`. This makes a downgrade safe. Earlier releases do not
-//! maintain the [`index`], and version 0.5.0 and earlier do not log their writes. But they all replace or delete the header when
-//! they start, which shows that the index and the checkpoint may be stale. Version 0.6.0 also does not accept the current header, and
-//! recounts its objects. It must, because it finds expired keys through due times that the current log does not have.
+//! The checkpoint is valid only together with its *header*, under the key `sums`. If the header is missing or has another version,
+//! the objects are counted again, and the [`index`] is rebuilt.
 //!
 //! ```text
 //! header = version:u8 (5)  first_record:u64  cleared_until:u64*  crc32:u32      little endian
@@ -21,8 +19,6 @@ use std::ops::ControlFlow;
 const HEADER_KEY: &[u8] = b"sums";
 const CHECKPOINT_KEY: &[u8] = b"sums-checkpoint";
 const VERSION: u8 = 5;
-/// The version of the header that version 0.6.0 writes. Its log can be replayed, and [`counters_codec`] knows its checkpoint.
-const VERSION_WITHOUT_INDEX: u8 = 4;
 /// Minimum free disk space for writing a checkpoint, except at a clean shutdown.
 pub(super) const FREE_BYTES_MIN: u64 = 16 << 20;
 /// A record number beyond every record, for replaying the whole log.
@@ -65,11 +61,9 @@ pub(super) fn restore(
     Ok(Restored { counters, leaves, cleared_until: Some(cleared_until) })
 }
 
-/// Marks the index as stale if an earlier release may have changed the objects, and upgrades the header of version 0.6.0.
+/// Marks the index as stale unless there is a valid header. Releases that write no such header do not maintain the index.
 fn mark_index_if_stale(engine: &dyn Engine) -> Result<(), EngineError> {
-    let stored = engine.get(Keyspace::Meta, HEADER_KEY)?.unwrap_or_default();
-    let header = Header::decode(&stored);
-    if header.is_some() && stored.first() == Some(&VERSION) {
+    if Header::load(engine)?.is_some() {
         return Ok(());
     }
     let items_max = 1;
@@ -77,31 +71,24 @@ fn mark_index_if_stale(engine: &dyn Engine) -> Result<(), EngineError> {
     let is_empty =
         |space| Ok(engine.scan(space, &ScanRange::everything(), items_max, bytes_max)?.items.is_empty());
     let is_stale = !(is_empty(Keyspace::Data)? && is_empty(Keyspace::Index)?);
-    let upgrade = header.map(|header| put(HEADER_KEY, header.encode()));
-    let changes: Vec<Mutation> = upgrade.into_iter().chain(is_stale.then(index::stale_marker)).collect();
-    if changes.is_empty() { Ok(()) } else { engine.commit(&changes) }
+    if is_stale { engine.commit(&[index::stale_marker()]) } else { Ok(()) }
 }
 
-/// Creates a checkpoint for a store that is new, was last opened by version 0.5.0 or earlier, or has no usable checkpoint.
+/// Creates a checkpoint for a store that is new, or has no usable checkpoint.
 fn first_checkpoint(engine: &dyn Engine, log: &SummaryLog, flush_times: &[u64]) -> Result<Restored, EngineError> {
-    let header = engine.get(Keyspace::Meta, HEADER_KEY)?;
-    let legacy_counters = header.clone().and_then(counters_codec::decode);
-    let has_legacy_counters = legacy_counters.is_some();
     let folded = record_keys_from(engine, 0)?;
-    let (counters, leaves) = legacy_counters.map_or_else(|| recount::count_all(engine, flush_times), Ok)?;
-    // Version 0.5.0 and earlier save their counters only if all keys that `FLUSHDB` deleted have been removed from the disk.
-    let cleared_until = if has_legacy_counters { flush_times.to_vec() } else { Vec::new() };
+    let (counters, leaves) = recount::count_all(engine, flush_times)?;
     let first_record = folded.last().and_then(|key| SummaryLog::number(key)).unwrap_or(0) + 1;
-    let checkpoint = Checkpoint { counters, leaves, first_record, cleared_until, folded };
+    let checkpoint = Checkpoint { counters, leaves, first_record, cleared_until: Vec::new(), folded };
     if engine.disk().is_ok_and(|disk| disk.bytes_free >= FREE_BYTES_MIN) {
         engine.commit(&checkpoint.changes())?;
         log.start(first_record);
-    } else if header.is_some() {
+    } else if engine.get(Keyspace::Meta, HEADER_KEY)?.is_some() {
         // The log stays disabled, so the stored counters become stale. Invalidate them.
         engine.commit(&[invalidation()])?;
     }
-    let Checkpoint { counters, leaves, cleared_until, .. } = checkpoint;
-    Ok(Restored { counters, leaves, cleared_until: has_legacy_counters.then_some(cleared_until) })
+    let Checkpoint { counters, leaves, .. } = checkpoint;
+    Ok(Restored { counters, leaves, cleared_until: None })
 }
 
 /// Returns the mutations that replace the records before number `end` with a new checkpoint, or `None` if the log is corrupt.
@@ -190,9 +177,7 @@ impl Header {
 
     fn decode(bytes: &[u8]) -> Option<Self> {
         let (mut body, checksum) = bytes.split_last_chunk::<4>()?;
-        if !matches!(body.first(), Some(&(VERSION | VERSION_WITHOUT_INDEX)))
-            || crc32fast::hash(body) != u32::from_le_bytes(*checksum)
-        {
+        if body.first() != Some(&VERSION) || crc32fast::hash(body) != u32::from_le_bytes(*checksum) {
             return None;
         }
         body.advance(1);

@@ -33,9 +33,8 @@ const SECONDS_MAX: u64 = (1 << 32) - (1 << 26);
 /// Rolling a volume back to an older copy loses the later reservations. A new process then picks a given lost series with a
 /// probability of only 2⁻³².
 ///
-/// After [`enable_monotonic`](ActorIds::enable_monotonic), births also increase across restarts. A node calls that method when the
-/// ring is at data level 4 or higher. A monotonic series is `MONOTONIC_SERIES_MIN` plus the Unix time in seconds, but always higher
-/// than the previous monotonic series.
+/// After [`enable_monotonic`](ActorIds::enable_monotonic), births also increase across restarts. A monotonic series is
+/// `MONOTONIC_SERIES_MIN` plus the Unix time in seconds, but always higher than the previous monotonic series.
 pub struct ActorIds {
     engine: Arc<dyn Engine>,
     /// `COUNTER_BITS`, or fewer in tests.

@@ -6,7 +6,7 @@ use std::io::{ErrorKind, Write};
 use std::path::{Path, PathBuf};
 use uuid::Uuid;
 
-/// The contents of the `format` file for data that every release can read.
+/// The contents of the `format` file until the storage engine splits its data into shards.
 const FORMAT: &str = "annulus data 1";
 /// The contents of the `format` file once the storage engine has split its data into shards. Version 0.5.0 and earlier reject this
 /// format, because they would not find the data in the shards.

@@ -111,7 +111,7 @@ impl Collector for DiskMetrics {
             ),
             (
                 "annulus_storage_shards",
-                "Complete shards: 0 below data level 5, and 16 once the store is split",
+                "Complete shards: 0 in a new store, and 16 once the store is split",
                 &gauge(usage.shards),
             ),
             (

@@ -2,7 +2,6 @@
 
 use crate::replica::Replica;
 use crate::storage::{LiveData, LiveDataReport};
-use dynamo::ring::DATA_LEVEL_5;
 use dynamo::token::Token;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -27,13 +26,10 @@ pub async fn run_live_data_reporter(replica: Arc<Replica>, reserve_bytes: u64) {
             replica.hints.set_volume_bytes(disk.bytes_total.min(volume_bytes));
         }
         let (items, bytes) = replica.hints.usage();
-        // Whether the engine may split its store into shards, which versions before 0.6.0 cannot open.
-        let may_split = replica.ring.data_level() >= DATA_LEVEL_5;
         replica.engine().report_live_data(&LiveDataReport {
             data: &live_data_in,
             hints: LiveData { items, bytes },
             reserve_bytes,
-            may_split,
         });
         tokio::time::sleep(REPORT_INTERVAL).await;
     }

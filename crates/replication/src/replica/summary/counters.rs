@@ -372,24 +372,6 @@ impl Counters {
 
     /// Decodes the output of [`encode`](Counters::encode). Returns `None` if the input is truncated or invalid.
     pub(in crate::replica) fn decode(bytes: &mut Bytes) -> Option<Self> {
-        let counters = Self::decode_slots(bytes)?;
-        counters.databases.iter().try_for_each(|database| database.add_encoded(bytes))?;
-        Some(counters)
-    }
-
-    /// Decodes only the counters of the hash slots, and assumes that all keys of clients are in database 0.
-    pub(in crate::replica) fn decode_as_database_0(bytes: &mut Bytes) -> Option<Self> {
-        let counters = Self::decode_slots(bytes)?;
-        for (slot, SlotCounters { live, live_internal, bytes, .. }) in (0..).zip(&counters.slots) {
-            let [live, live_internal, bytes] =
-                [live, live_internal, bytes].map(|count| count.load(Ordering::Relaxed));
-            counters.databases[0].add_keys(slot, live - live_internal);
-            counters.databases[0].add_bytes(bytes);
-        }
-        Some(counters)
-    }
-
-    fn decode_slots(bytes: &mut Bytes) -> Option<Self> {
         let mut read_slot = || {
             let mut count = || decode_count(bytes).map(AtomicI64::new);
             let live = count()?;
@@ -400,7 +382,9 @@ impl Counters {
             let due_ms = AtomicU64::new(bytes.try_get_u64_le().ok()?);
             Some(SlotCounters { live, live_internal, items, bytes: size, dead, due_ms })
         };
-        Some(Self { slots: (0..SLOTS).map(|_| read_slot()).collect::<Option<_>>()?, ..Self::default() })
+        let counters = Self { slots: (0..SLOTS).map(|_| read_slot()).collect::<Option<_>>()?, ..Self::default() };
+        counters.databases.iter().try_for_each(|database| database.add_encoded(bytes))?;
+        Some(counters)
     }
 
     /// Returns the sum for one partition, in a ring of `count` partitions.

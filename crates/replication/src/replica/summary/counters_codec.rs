@@ -1,18 +1,11 @@
 //! Encodes a node's [`Counters`] (the number and size of the objects in each hash slot) and [`Leaves`] (the anti-entropy checksum of
 //! each token range). A checkpoint stores this encoding, so that a node can start without scanning its data.
-//! Version 0.5.0 has no checkpoints, but saves its counters at a clean shutdown.
 
 use super::counters::Counters;
 use super::leaves::Leaves;
-use annulus_store::database::Database;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-/// The current format.
 const FORMAT: u8 = 4;
-/// The format of versions 0.5.0 and 0.6.0, which has one key count for each database, instead of one for each database and slot.
-const FORMAT_WITH_TOTALS: u8 = 3;
-/// The format of versions 0.2.0 to 0.4.0, which has no per-database counters.
-const FORMAT_WITHOUT_DATABASES: u8 = 2;
 
 pub(in crate::replica) fn encode(counters: &Counters, leaves: &Leaves) -> Bytes {
     let mut bytes = BytesMut::new();
@@ -24,24 +17,14 @@ pub(in crate::replica) fn encode(counters: &Counters, leaves: &Leaves) -> Bytes 
     bytes.freeze()
 }
 
-/// Returns `None` if the input is invalid. Also returns `None` for an earlier format if clients may have keys outside database 0,
-/// because those formats count them together with the internal keys of their slots.
+/// Returns `None` if the input is invalid, or has another format.
 pub(in crate::replica) fn decode(mut bytes: Bytes) -> Option<(Counters, Leaves)> {
     let crc = bytes.split_off(bytes.len().checked_sub(4)?).get_u32_le();
-    if crc != crc32fast::hash(&bytes) {
+    if crc != crc32fast::hash(&bytes) || bytes.try_get_u8() != Ok(FORMAT) {
         return None;
     }
-    let format = bytes.try_get_u8().ok()?;
     let leaves = Leaves::decode(&mut bytes)?;
-    let counters = match format {
-        FORMAT => Counters::decode(&mut bytes),
-        // The total of database 0 includes only its escaped keys.
-        FORMAT_WITH_TOTALS => Counters::decode_as_database_0(&mut bytes)
-            .filter(|_| Database::of_clients().all(|_| bytes.try_get_i64_le() == Ok(0))),
-        FORMAT_WITHOUT_DATABASES => Counters::decode_as_database_0(&mut bytes)
-            .filter(|counters| counters.database(Database::default()).keys() == counters.total().live),
-        _ => None,
-    }?;
+    let counters = Counters::decode(&mut bytes)?;
     bytes.is_empty().then_some((counters, leaves))
 }
 
@@ -71,32 +54,6 @@ mod tests {
             leaves.replace(&storage_key(token, b"key"), None, Some(&object.encode()));
         }
         (counters, leaves)
-    }
-
-    /// Encodes a store with five keys in slot 0, of which `outside_database_0` are in other or internal databases.
-    fn earlier_format(format: u8, outside_database_0: i64, database_totals: &[i64]) -> Bytes {
-        let mut bytes = BytesMut::from(&[format][..]);
-        Leaves::default().encode(&mut bytes);
-        let first_slot = [5, outside_database_0, 5, 500, 0, 0];
-        first_slot.into_iter().for_each(|count| bytes.put_i64_le(count));
-        bytes.put_bytes(0, 16383 * size_of_val(&first_slot));
-        database_totals.iter().for_each(|total| bytes.put_i64_le(*total));
-        bytes.put_u32_le(crc32fast::hash(&bytes));
-        bytes.freeze()
-    }
-
-    #[test]
-    fn earlier_formats_are_accepted_only_if_all_keys_of_clients_are_in_database_0() {
-        let keys =
-            |encoded| decode(encoded).map(|(counters, _)| counters.database(Database::default()).keys_in(0));
-        assert_eq!(keys(earlier_format(FORMAT_WITHOUT_DATABASES, 0, &[])), Some(5));
-        assert_eq!(keys(earlier_format(FORMAT_WITHOUT_DATABASES, 1, &[])), None);
-        assert_eq!(keys(earlier_format(FORMAT_WITH_TOTALS, 1, &[0; 16])), Some(4), "one key is internal");
-        for database in [0, 9] {
-            let mut totals = [0; 16];
-            totals[database] = 1;
-            assert_eq!(keys(earlier_format(FORMAT_WITH_TOTALS, 1, &totals)), None);
-        }
     }
 
     #[test]

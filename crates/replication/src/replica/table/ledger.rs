@@ -26,8 +26,7 @@ use std::sync::Arc;
 
 const ENTRY_BYTES_MAX: usize = 27;
 const DATABASE_MASK: u8 = 0x3f;
-/// Version 0.6.0 writes a redundant count of -1, 0 or 1 in place of `page_database`. This offset makes all three
-/// values decode as database 0.
+/// Part of the stored format: see the module's documentation.
 const PAGE_DATABASE_OFFSET: i64 = 1;
 const HAS_DUE: u8 = 0x40;
 const IS_HIDDEN: u8 = 0x80;
