@@ -29,8 +29,8 @@ pub use reloading::{Credentials, ReloadableCredentials};
 pub use ring_signature::{RingKeys, RingSigner};
 pub use rustls::pki_types::UnixTime;
 pub use server_certificate::{
-    HEALTHY_NODE_PROTOCOL, SIDECAR_PROTOCOL, SIDECAR_PROTOCOL_2, SIDECAR_PROTOCOL_3, SIDECAR_PROTOCOL_4,
-    ServerCertificate, client_configuration,
+    HEALTHY_NODE_PROTOCOL, PREVIOUS_SIDECAR_PROTOCOL, SIDECAR_PROTOCOL, SIDECAR_PROTOCOL_4, ServerCertificate,
+    client_configuration,
 };
 pub use verifier::Role;
 

@@ -16,8 +16,7 @@ use webpki::{EndEntityCert, KeyUsage};
 const HTTP_2: &[u8] = b"h2";
 /// The supported ALPN protocols. gRPC libraries require HTTP/2 to be negotiated. Sidecars request `SIDECAR_PROTOCOL`, and other
 /// Redis clients request no protocol.
-const PROTOCOLS: [&[u8]; 5] =
-    [SIDECAR_PROTOCOL_4, SIDECAR_PROTOCOL_3, SIDECAR_PROTOCOL_2, SIDECAR_PROTOCOL, HTTP_2];
+const PROTOCOLS: [&[u8]; 4] = [SIDECAR_PROTOCOL_4, PREVIOUS_SIDECAR_PROTOCOL, SIDECAR_PROTOCOL, HTTP_2];
 // The file names match the keys of a Kubernetes TLS Secret.
 const CERTIFICATE_FILE: &str = "tls.crt";
 const KEY_FILE: &str = "tls.key";
@@ -38,13 +37,13 @@ pub(crate) fn server_configuration(
 }
 
 /// The ALPN protocol that identifies a sidecar. Sidecars speak the Redis protocol, and fail over when their node stops. They trust
-/// only the cluster's CA, so nodes always present the cluster's own certificate to them.
+/// only the cluster's CA, so nodes always present the cluster's own certificate to them. If a node and a sidecar have no other
+/// protocol in common, the node sends neither handovers nor heartbeats.
 pub const SIDECAR_PROTOCOL: &[u8] = b"annulus";
-/// A sidecar offers this protocol too if it can move subscriptions to another node.
-pub const SIDECAR_PROTOCOL_2: &[u8] = b"annulus-2";
-/// A sidecar offers this protocol too if it can move a subscriber that has very many subscriptions, or has changed its settings.
-pub const SIDECAR_PROTOCOL_3: &[u8] = b"annulus-3";
-/// A sidecar offers this protocol too if it expects heartbeats during long commands.
+/// The protocol of the previous release, in which a stopping node hands its subscribers over. Nodes and sidecars offer it, so that
+/// each can serve beside the other of that release.
+pub const PREVIOUS_SIDECAR_PROTOCOL: &[u8] = b"annulus-3";
+/// The protocol of this release, which adds heartbeats during long commands.
 pub const SIDECAR_PROTOCOL_4: &[u8] = b"annulus-4";
 /// A sidecar also offers this protocol if it prefers trying another node to using a sick one. No node ever selects
 /// this protocol. A sick node refuses a handshake that offers it, with the alert `no_application_protocol`.
@@ -63,8 +62,7 @@ pub fn client_configuration(authorities: &str) -> Result<ClientConfig, PkiError>
     let builder = ClientConfig::builder_with_provider(crate::crypto_provider());
     let builder = builder.with_protocol_versions(&[&TLS13])?;
     let mut configuration = builder.with_root_certificates(roots).with_no_client_auth();
-    // Offer HTTP/2 too: the handshake fails without a common protocol, and older nodes support only HTTP/2.
-    configuration.alpn_protocols = [SIDECAR_PROTOCOL, HTTP_2].map(<[u8]>::to_vec).to_vec();
+    configuration.alpn_protocols = vec![SIDECAR_PROTOCOL.to_vec()];
     Ok(configuration)
 }
 

@@ -1,6 +1,6 @@
 //! Byte streams, listeners and connectors. They abstract the network, so that a whole node can also run over simulated sockets.
 
-use annulus_pki::{Role, SIDECAR_PROTOCOL, SIDECAR_PROTOCOL_2, SIDECAR_PROTOCOL_3, SIDECAR_PROTOCOL_4};
+use annulus_pki::{PREVIOUS_SIDECAR_PROTOCOL, Role, SIDECAR_PROTOCOL, SIDECAR_PROTOCOL_4};
 use annulus_store::Endpoints;
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -27,7 +27,7 @@ pub trait Io: AsyncRead + AsyncWrite + Send + Unpin + 'static {
         false
     }
 
-    /// Returns whether the peer has identified itself as a sidecar. Valid only after the first read.
+    /// Returns the number of the protocol that a sidecar has negotiated, or zero for any other peer. Valid only after the first read.
     fn sidecar_version(&self) -> u8 {
         0
     }
@@ -48,8 +48,7 @@ impl<T: Io> Io for tokio_rustls::server::TlsStream<T> {
     fn sidecar_version(&self) -> u8 {
         match self.get_ref().1.alpn_protocol() {
             Some(SIDECAR_PROTOCOL) => 1,
-            Some(SIDECAR_PROTOCOL_2) => 2,
-            Some(SIDECAR_PROTOCOL_3) => 3,
+            Some(PREVIOUS_SIDECAR_PROTOCOL) => 3,
             Some(SIDECAR_PROTOCOL_4) => 4,
             _ => 0,
         }

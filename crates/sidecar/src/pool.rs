@@ -4,7 +4,7 @@
 use super::credentials::{ConnectSettings, Credentials, Login};
 use super::lifetime::Lifetime;
 use super::session::{ReplayBudget, RoutingSettings, Session};
-use annulus_pki::{HEALTHY_NODE_PROTOCOL, SIDECAR_PROTOCOL_2, SIDECAR_PROTOCOL_3, SIDECAR_PROTOCOL_4};
+use annulus_pki::{HEALTHY_NODE_PROTOCOL, PREVIOUS_SIDECAR_PROTOCOL, SIDECAR_PROTOCOL_4};
 use annulus_redis::protocol::encode_request;
 use anyhow::{Context, bail, ensure};
 use futures::FutureExt;
@@ -394,7 +394,7 @@ impl ConnectionPool {
         let mut tls = self.tls_for(address, &settings.tls);
         Arc::make_mut(&mut tls)
             .alpn_protocols
-            .extend([SIDECAR_PROTOCOL_2, SIDECAR_PROTOCOL_3, SIDECAR_PROTOCOL_4].map(<[u8]>::to_vec));
+            .extend([PREVIOUS_SIDECAR_PROTOCOL, SIDECAR_PROTOCOL_4].map(<[u8]>::to_vec));
         if acceptable == Acceptable::Healthy {
             Arc::make_mut(&mut tls).alpn_protocols.push(HEALTHY_NODE_PROTOCOL.to_vec());
         }

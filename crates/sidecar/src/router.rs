@@ -35,7 +35,7 @@ const EXCLUSION_TIME: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// Minimum interval between requests for the slot map.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
-/// The interval after a node has returned no routes, for example because it runs version 0.6.0.
+/// The interval after a node has returned no routes.
 const NO_ROUTES_INTERVAL: Duration = Duration::from_secs(60);
 /// Minimum number of routable commands between requests for the slot map. For fewer, the map would cost more than it saves.
 const REFRESH_COMMANDS_MIN: usize = 100;

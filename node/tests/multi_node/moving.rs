@@ -68,7 +68,7 @@ async fn publish(client: &mut MultiplexedConnection, channel: &str, message: &st
 /// Stops node 4, and node 3 after `delay`. Checks the subscribers' messages, and returns the counts that publishers have seen.
 async fn stop_two_nodes(delay: Duration) -> Vec<[usize; 2]> {
     let mut ring = VirtualRing::with_size(NODES, 16);
-    ring.accept_client = |pipe| BoxedIo::new(FromSidecar { pipe, version: 2 });
+    ring.accept_client = |pipe| BoxedIo::new(FromSidecar { pipe, version: 4 });
     ring.start().await;
     ring.network.latency_ms.store(2, Relaxed);
     let mut subscribers = JoinSet::new();

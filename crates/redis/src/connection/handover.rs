@@ -17,13 +17,8 @@ use std::sync::atomic::Ordering::SeqCst;
 
 /// The name of the request that continues the subscriptions.
 const RESUME: &[u8] = b"annulus-resume";
-/// The first version of the sidecar that understands a handover.
-const SIDECAR_VERSION_MIN: u8 = 2;
-/// The first version of the sidecar that reads the outcomes of requests that change a setting. It also accepts
-/// handovers of up to [`HANDOVER_BYTES_MAX`].
-const FULL_HANDOVER_VERSION_MIN: u8 = 3;
-/// Maximum size of a handover for sidecars older than `FULL_HANDOVER_VERSION_MIN`.
-const SMALL_HANDOVER_BYTES_MAX: usize = 256 << 10;
+/// The lowest version of the sidecar's protocol that gets handovers.
+const SIDECAR_VERSION_MIN: u8 = 3;
 /// Maximum number of outcomes in a handover. A sidecar closes the connection if one is missing.
 const SETTING_OUTCOMES_MAX: usize = 1024;
 const KINDS: [(Subscription, Id); 3] = [
@@ -84,7 +79,7 @@ impl<IO: ClientIo> Connection<'_, IO> {
         let Some(first) = self.session.subscriber_from else { return };
         let is_setting = changes_setting(spec.id, arguments.get(1).map_or(&[], |word| word));
         if is_setting
-            && self.io.sidecar_version() >= FULL_HANDOVER_VERSION_MIN
+            && self.io.sidecar_version() >= SIDECAR_VERSION_MIN
             && self.setting_outcomes.len() < SETTING_OUTCOMES_MAX
         {
             self.setting_outcomes.push(SettingOutcome { index: self.replies.next_number() - first, status });
@@ -139,13 +134,12 @@ impl<IO: ClientIo> Connection<'_, IO> {
         let request = encode_request(&[RESUME, &subscriber.encode_to_vec()]);
         let outcomes: String = self.setting_outcomes.iter().map(|outcome| format!(" {outcome}")).collect();
         let handover = [&[HANDOVER], format!("{requests}{outcomes}\r\n").as_bytes(), &request].concat();
-        let bytes_max = if self.io.sidecar_version() >= FULL_HANDOVER_VERSION_MIN {
-            HANDOVER_BYTES_MAX
-        } else {
-            SMALL_HANDOVER_BYTES_MAX
-        };
-        if handover.len() > bytes_max {
-            tracing::warn!(bytes = handover.len(), bytes_max, "a subscriber has too many subscriptions to move");
+        if handover.len() > HANDOVER_BYTES_MAX {
+            tracing::warn!(
+                bytes = handover.len(),
+                bytes_max = HANDOVER_BYTES_MAX,
+                "a subscriber has too many subscriptions to move"
+            );
             return None;
         }
         Some(handover)

@@ -24,7 +24,7 @@ pub const HEARTBEAT: u8 = b'?';
 /// subscription command. The rest of the handover is a request that continues the subscriptions on another node.
 /// The new node replies `+OK`, and starts its own count with the following request.
 ///
-/// For a sidecar of version 3, the line continues with the outcomes of those requests that change a setting, such as `SELECT`. In
+/// The line continues with the outcomes of those requests that change a setting, such as `SELECT`. In
 /// `@7 +2 -5`, the request at index 2 has succeeded, and that at index 5 has failed.
 ///
 /// For a connection that has not subscribed, the line is empty. The request in the handover then replaces the
