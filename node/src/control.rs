@@ -136,7 +136,6 @@ fn build_status(service: &ControlService, unreachable: &[Arc<Peer>]) -> NodeStat
         disk_bytes_free: overview.disk_bytes_free,
         disk_bytes_total: overview.disk_bytes_total,
         disk_bytes_used: usage.table_bytes + usage.journal_bytes,
-        level: dynamo::ring::DATA_LEVEL_MAX,
         disk_full: service.replica.committer().is_disk_full(),
         unreachable: unreachable.iter().map(|peer| uuid_bytes(peer.incarnation())).collect(),
         leftover_partitions: saturating_u32(leftovers.partitions),
@@ -157,9 +156,9 @@ fn build_status(service: &ControlService, unreachable: &[Arc<Peer>]) -> NodeStat
         symptoms: service.peers.symptoms(),
         commit_age_ms: u64::try_from(service.peers.diagnosis().commit_age.as_millis()).unwrap_or(u64::MAX),
         hint_targets: service.replica.hints.targets().into_iter().map(uuid_bytes).collect(),
-        keeps_refused_hints_for_quorum: true,
         protocol: annulus_proto::PROTOCOL,
         database_keys: overview.databases.to_vec(),
+        ..annulus_proto::previous::status()
     }
 }
 

@@ -409,7 +409,7 @@ async fn drain_peers(parts: &NodeParts, service: &PeerService) {
         tokio::time::sleep(READ_LEASE_TERM).await;
     }
     parts.peers.announce_shutdown();
-    // Wait for the peers to close their request streams. The timeout is needed because nodes of version 0.3.0 and earlier never do.
+    // Wait for the peers to close their request streams. A peer that is paused or cut off may never do so.
     let _ = tokio::time::timeout(PEER_DRAIN_TIMEOUT, service.wait_until_closed()).await;
     // `grace_period` tracks this node's own in-flight operations.
     let _ = tokio::time::timeout(PEER_DRAIN_TIMEOUT, parts.replica.grace_period.wait_for_in_flight()).await;

@@ -207,11 +207,6 @@ impl Broker {
         published_at: Instant,
         leaving_runs: &[u64],
     ) -> u64 {
-        // A message from a node of an earlier release has no origin, so no history can record it. Drop the
-        // histories, because an incomplete history is useless.
-        if origin.is_none() && events::parse_notification_channel(&message.channel).is_none() {
-            self.sequences.lock().histories.clear();
-        }
         let _sequences = origin.map(|origin| {
             let mut sequences = self.sequences.lock();
             sequences.record(origin, message, published_at);

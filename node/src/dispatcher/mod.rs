@@ -268,7 +268,7 @@ impl KeyValue for Dispatcher {
     }
 
     fn tracks_all_changes(&self) -> bool {
-        self.tracking.is_supported_by_peers()
+        true
     }
 
     async fn put_siblings(
@@ -306,7 +306,7 @@ impl KeyValue for Dispatcher {
     }
 
     async fn key_count(&self, database: Database, options: Consistency) -> Result<Option<u64>, RequestError> {
-        self.coordinator.quorum.with_timeout(self.key_counter.count_keys(database, options)).await
+        self.coordinator.quorum.with_timeout(self.key_counter.count_keys(database, options)).await.map(Some)
     }
 
     fn ring(&self) -> Option<Arc<RingView>> {

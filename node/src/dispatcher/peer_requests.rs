@@ -12,7 +12,6 @@ use annulus_replication::storage::StorageError;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use std::sync::Arc;
-use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
@@ -24,7 +23,7 @@ impl RequestHandler for Dispatcher {
             )));
         };
         // `placement_epoch` is the version of the key's replica list that the sender used.
-        let Request { key, placement_epoch, supports_lease_holders, operation, .. } = request;
+        let Request { key, placement_epoch, operation, .. } = request;
         let coordinator @ Coordinator { quorum, transactions } = &self.coordinator;
         if let Err(error) = self.parts.limits.check_key(&key) {
             return Box::pin(std::future::ready(Handled::Done(invalid_request(error))));
@@ -32,7 +31,7 @@ impl RequestHandler for Dispatcher {
         // The frequent requests have futures of their own, which are smaller than that of `execute`.
         match operation {
             Some(Operation::Store(object)) => {
-                quorum.clone().handle_store(ring, Item { key, placement_epoch, object }, supports_lease_holders)
+                quorum.clone().handle_store(ring, Item { key, placement_epoch, object })
             }
             Some(Operation::StoreAll(stores)) => quorum.clone().handle_store_all(ring, stores),
             Some(Operation::Coordinate(message)) => coordinator.clone().handle_coordinate(ring, key, message),
@@ -78,17 +77,12 @@ impl Dispatcher {
                     pubsub.handle_messages(sender, batch, |kind, at| events.handle_entry(sender, kind, at));
                 reply.ok_or_else(|| invalid_request("the sender has restarted"))?
             }
-            Operation::Publish(message) => pubsub.handle_publish(message),
-            Operation::HasSubscribers(message) => pubsub.handle_has_subscribers(message),
             Operation::Subscribers(message) => pubsub.handle_subscribers(&message),
             Operation::FindStatement(run) => pubsub.handle_find_statement(node(&run.node)?, &run),
             Operation::PrepareHandover(run) => {
                 Box::pin(pubsub.handle_prepare_handover(node(&run.node)?, run.run)).await
             }
             Operation::FinishHandover(run) => Box::pin(pubsub.handle_finish_handover(node(&run.node)?)).await,
-            Operation::Expired(expired) => {
-                reply::Result::Delivered(events.deliver_expired(&expired, Instant::now()))
-            }
             Operation::Listeners(listeners) => events.handle_listeners(listeners).map_err(invalid_request)?,
             Operation::GetListeners(sender) => events.handle_get_listeners(node(&sender)?),
             // The sender subscribes for `CLIENT TRACKING`.
@@ -135,13 +129,10 @@ impl Dispatcher {
             Some(Operation::CancelTransaction(id)) => Ok(transactions.handle_cancel(id)),
             Some(
                 operation @ (Operation::Messages(_)
-                | Operation::Publish(_)
-                | Operation::HasSubscribers(_)
                 | Operation::Subscribers(_)
                 | Operation::FindStatement(_)
                 | Operation::PrepareHandover(_)
                 | Operation::FinishHandover(_)
-                | Operation::Expired(_)
                 | Operation::Listeners(_)
                 | Operation::GetListeners(_)
                 | Operation::SubscribeToChanges(_)

@@ -2,7 +2,7 @@
 
 use super::collector::Collector;
 use super::cursor::Cursor;
-use super::expiry::{DeadKey, EVENT_AGE_MAX_MS, Expiry, Watermarks};
+use super::expiry::{DeadKey, EVENT_AGE_MAX_MS, Expiry};
 use super::scan::OwnedSlots;
 use annulus_redis::last_fields_event;
 use annulus_replication::replica::{Follower, Section};
@@ -20,23 +20,16 @@ const CATCH_UP_MAX: Duration = Duration::from_secs(20);
 /// Follows the index as the clock advances, and queues the events.
 pub(super) struct Announcer<'a> {
     collector: &'a Collector,
-    /// One cursor for each section of the index, in the order in which `Section` declares them.
-    cursors: [Cursor; 2],
-    announced_deletions: Watermarks,
+    cursor: Cursor,
     /// After a restart, the time until which events may be held back. `None` on the node's first start.
     catch_up_until: Option<Instant>,
 }
 
 impl<'a> Announcer<'a> {
     pub fn new(collector: &'a Collector) -> Self {
-        let cursors = [Section::Expiring, Section::Deleted].map(|section| Cursor::new(section, Follower::Events));
+        let cursor = Cursor::new(Section::Expiring, Follower::Events);
         let catch_up_until = (starts_in(collector.ring.run()) > 1).then(|| Instant::now() + CATCH_UP_MAX);
-        Self {
-            collector,
-            cursors,
-            announced_deletions: Watermarks::since(collector.replica.clock.now_ms()),
-            catch_up_until,
-        }
+        Self { collector, cursor, catch_up_until }
     }
 
     /// Waits for the collector's next pass. If an application has enabled `expired` events, queues them meanwhile.
@@ -58,8 +51,6 @@ impl<'a> Announcer<'a> {
     }
 
     /// Queues the events of the keys in the owned slots that have expired by `now_ms`.
-    ///
-    /// While the ring has nodes of version 0.4.0 or earlier, commands do not publish events. Deletions are then reported here too.
     pub async fn announce_until(&mut self, owned: &OwnedSlots, now_ms: u64) {
         // After a restart, wait for the first pass of anti-entropy. A write that this node has missed may have set
         // a key that expires before the others of its slot, or may have extended an expiry.
@@ -68,26 +59,17 @@ impl<'a> Announcer<'a> {
         {
             return;
         }
-        let peers = self.collector.leader.peers.all();
-        let has_old_peer = peers.iter().any(|peer| peer.is_up() && !peer.hello().supports_keyspace_events);
         // A slot's events must be in order, so wait for the entries that are still being committed. Failed commits are found later.
         let _ = self.collector.replica.committer().barrier().await;
-        for section in [Section::Expiring].into_iter().chain(has_old_peer.then_some(Section::Deleted)) {
-            if let Err(error) = self.follow(section, owned, now_ms).await {
-                tracing::warn!(%error, "cannot read expired keys");
-                self.cursors[section as usize].revisit(0);
-            }
-        }
-        if !has_old_peer {
-            self.announced_deletions = Watermarks::since(now_ms);
+        if let Err(error) = self.follow(owned, now_ms).await {
+            tracing::warn!(%error, "cannot read expired keys");
+            self.cursor.revisit(0);
         }
     }
 
-    async fn follow(&mut self, section: Section, owned: &OwnedSlots, now_ms: u64) -> Result<(), EngineError> {
-        let Collector { replica, broker, announced_expiries, dead_keys, stats, .. } = self.collector;
-        let cursor = &mut self.cursors[section as usize];
-        let is_expiry = section == Section::Expiring;
-        let watermarks = if is_expiry { announced_expiries } else { &self.announced_deletions };
+    async fn follow(&mut self, owned: &OwnedSlots, now_ms: u64) -> Result<(), EngineError> {
+        let Collector { replica, broker, announced_expiries: watermarks, dead_keys, stats, .. } = self.collector;
+        let cursor = &mut self.cursor;
         cursor.start_cycle(replica, owned, now_ms.saturating_sub(EVENT_AGE_MAX_MS), now_ms);
         while let Some(entries) = cursor.next_batch(replica).await? {
             for entry in entries.iter().filter(|entry| owned.contains(entry.token.slot())) {
@@ -105,7 +87,7 @@ impl<'a> Announcer<'a> {
                 }
                 // Read the object first, because it may be removed once the watermark has advanced.
                 let mut fields_event = None;
-                if is_expiry && broker.events.has_hash_subscribers() && watermarks.is_new(expiry, now_ms) {
+                if broker.events.has_hash_subscribers() && watermarks.is_new(expiry, now_ms) {
                     replica.data.prefetch_stored([entry.storage_key.clone()]).await;
                     if let Some(object) = replica.data.indexed_object(entry)? {
                         fields_event = last_fields_event(entry.key(), &object, expiry.at_ms).map(Box::new);
@@ -113,15 +95,11 @@ impl<'a> Announcer<'a> {
                 }
                 dead_keys.wait_for_room().await;
                 if watermarks.advance(expiry, now_ms) {
-                    stats.lock().expired += u64::from(is_expiry);
+                    stats.lock().expired += 1;
                     // Invalidate client-side caches.
                     replica.observers.change_tracker.record(entry.key());
                     let key = Bytes::copy_from_slice(entry.key());
-                    dead_keys.push(DeadKey {
-                        key,
-                        expired_at_ms: is_expiry.then_some(expiry.at_ms),
-                        fields_event,
-                    });
+                    dead_keys.push(DeadKey { key, expired_at_ms: expiry.at_ms, fields_event });
                 }
             }
             tokio::task::yield_now().await;

@@ -269,8 +269,7 @@ impl Collector {
     pub(super) fn reachable_members(&self, installed: &InstalledRing) -> BTreeSet<MemberIndex> {
         let is_up = |member: &MemberIndex| {
             let peer = || self.leader.peers.by_index(*member);
-            installed.me == Some(*member)
-                || peer().is_some_and(|peer| peer.can_store() && peer.hello().supports_transfer_recovery)
+            installed.me == Some(*member) || peer().is_some_and(|peer| peer.can_store() && peer.has_connected())
         };
         installed.view.ring().members.iter().map(|member| member.index).filter(is_up).collect()
     }

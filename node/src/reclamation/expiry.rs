@@ -67,13 +67,13 @@ impl Watermarks {
     }
 }
 
-/// A key that has expired or was deleted.
+/// A key that has expired.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeadKey {
     /// The key as it is stored, which also encodes its database.
     pub key: Bytes,
-    /// When the key expired, in milliseconds since 1970, or `None` if it was deleted.
-    pub expired_at_ms: Option<u64>,
+    /// When the key expired, in milliseconds since 1970.
+    pub expired_at_ms: u64,
     /// The `hexpired` event, if the key is a hash whose last fields have expired.
     pub fields_event: Option<Box<KeyEvent>>,
 }

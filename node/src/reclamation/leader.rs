@@ -158,8 +158,8 @@ impl Leader {
         };
         let stage = collect_request::Stage::Lead;
         let peer = self.peers.by_incarnation(first.incarnation);
-        // Nodes of version 0.3.0 and earlier do not collect for other owners.
-        if installed.me != Some(first.index) && !peer.is_some_and(|peer| peer.hello().supports_gc_lead) {
+        // A member that has never connected may not be running, or may run a release that this node refuses.
+        if installed.me != Some(first.index) && !peer.is_some_and(|peer| peer.has_connected()) {
             return Ok(None);
         }
         match self.call_member(installed, first, stage, objects.to_vec(), DELEGATION_TIMEOUT).await {

@@ -33,8 +33,7 @@ impl ClientLists {
         }
         let client = client.map_or_else(String::new, |client| client.to_string());
         let request = Operation::ListClients(ListClients { filter: filter.to_vec(), client });
-        // Skip peers whose handshake (`hello`) shows that they do not support this request: version 0.5.0 and earlier.
-        let responses = self.peers.broadcast_to(&request, |peer| peer.hello().supports_list_clients).await;
+        let responses = self.peers.broadcast(&request).await;
         let mut lists = Vec::new();
         for response in responses {
             match response {

@@ -10,8 +10,7 @@ pub(crate) fn connect_hot_keys(peers: Arc<Peers>) -> HotKeys {
     HotKeys::new(Box::new(move |request| {
         let peers = peers.clone();
         Box::pin(async move {
-            let replies =
-                peers.broadcast_to(&Operation::HotKeys(request), |peer| peer.hello().supports_hot_keys).await;
+            let replies = peers.broadcast(&Operation::HotKeys(request)).await;
             let reports = replies.into_iter().filter_map(|reply| match reply {
                 reply::Result::HotKeys(report) => Some(report),
                 _ => None,

@@ -26,8 +26,7 @@ const UNDECIDED_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The sum of the members' counts.
 struct Count {
-    /// `None` if a member's version has no count for the database.
-    keys: Option<u64>,
+    keys: u64,
     /// The members that have not counted. The sum lacks the partitions that have no other replica.
     down: BTreeSet<MemberIndex>,
     /// The reasons, for an error message.
@@ -56,17 +55,13 @@ impl KeyCounter {
         }
     }
 
-    /// Returns the number of keys in a database, or `None` if a member's version has no count for it. Fails if a
+    /// Returns the number of keys in a database. Fails if a
     /// read of some key would fail, because its partition lacks a read quorum. The caller must apply a timeout.
-    pub(crate) async fn count_keys(
-        &self,
-        database: Database,
-        options: Consistency,
-    ) -> Result<Option<u64>, RequestError> {
+    pub(crate) async fn count_keys(&self, database: Database, options: Consistency) -> Result<u64, RequestError> {
         loop {
             let installed_ring = &self.ring.load().ok_or(RequestError::NoRing)?;
             let count = self.count_on_best_replicas(installed_ring, database).await;
-            if count.keys.is_none() || self.has_read_quorums(installed_ring, &count, options).await? {
+            if self.has_read_quorums(installed_ring, &count, options).await? {
                 return Ok(count.keys);
             }
             sleep(QUORUM_RETRY_DELAY).await;
@@ -138,8 +133,7 @@ impl KeyCounter {
             let down_count_before = down.len();
             for (member, keys) in join_all(requests).await {
                 match keys {
-                    Ok(Some(keys)) => sum += keys,
-                    Ok(None) => return Count { keys: None, down, failures },
+                    Ok(keys) => sum += keys,
                     Err(reason) => {
                         failures.push(format!("{} ({reason})", installed_ring.name(member)));
                         down.insert(member);
@@ -147,7 +141,7 @@ impl KeyCounter {
                 }
             }
             if down.len() == down_count_before {
-                return Count { keys: Some(sum), down, failures };
+                return Count { keys: sum, down, failures };
             }
         }
     }
@@ -159,9 +153,9 @@ impl KeyCounter {
         member: MemberIndex,
         database: Database,
         down: &BTreeSet<MemberIndex>,
-    ) -> Result<Option<u64>, String> {
+    ) -> Result<u64, String> {
         if installed_ring.me == Some(member) {
-            return self.count_local_keys(database, down).await.map(Some).map_err(|error| error.to_string());
+            return self.count_local_keys(database, down).await.map_err(|error| error.to_string());
         }
         let peer = self.peers.by_index(member).filter(|peer| peer.is_up()).ok_or("it is unreachable")?;
         let database = database.number().into();
@@ -173,17 +167,9 @@ impl KeyCounter {
         let response =
             timeout(self.limits.replica_timeout, response).await.map_err(|elapsed| elapsed.to_string())?;
         match response.map_err(|error| error.to_string())? {
-            reply::Result::Statistics(statistics) if statistics.database != database => Ok(None),
             // This count includes the partitions that the peer counts in place of the members in `down`.
-            reply::Result::Statistics(statistics) if statistics.keys_including_unreachable.is_some() => {
-                Ok(statistics.keys_including_unreachable)
-            }
-            // Nodes of version 0.4.0 and earlier count only the partitions that they own.
-            reply::Result::Statistics(statistics) if down.is_empty() => {
-                Ok((database == 0).then_some(statistics.keys))
-            }
-            reply::Result::Statistics(_) => {
-                Err(String::from("its version cannot count keys for unreachable nodes"))
+            reply::Result::Statistics(statistics) => {
+                statistics.keys_including_unreachable.ok_or_else(|| String::from("it cannot count its keys"))
             }
             _ => Err(PeerError::Protocol.to_string()),
         }

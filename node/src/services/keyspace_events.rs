@@ -7,8 +7,6 @@
 //! *Event classes* are the letters of Redis's `notify-keyspace-events`.
 
 mod announcements;
-// Compatibility with nodes of version 0.4.0 or earlier.
-mod legacy;
 
 use super::pubsub::{PubSub, expired_messages, to_peer};
 use crate::config::Limits;
@@ -17,7 +15,7 @@ use crate::reclamation::{Collector, DeadKey};
 use announcements::Confirmed;
 use annulus_proto::v1::messages::entry::Kind;
 use annulus_proto::v1::{Expired, expired};
-use annulus_redis::broker::events::{ALL_DATABASES, EventClasses, KeyEvent};
+use annulus_redis::broker::events::{ALL_DATABASES, KeyEvent};
 use annulus_redis::broker::{Broker, Gap, NameFilter, Subscription};
 use annulus_redis::database::Database;
 use annulus_redis::store::KeyValue;
@@ -71,7 +69,7 @@ impl KeyspaceEvents {
         }
     }
 
-    /// Publishes events for the keys that the garbage collector finds expired or deleted, if any client may be listening.
+    /// Publishes events for the keys that the garbage collector finds expired, if any client may be listening.
     pub(crate) async fn publish_removed_keys(self: Arc<Self>, store: Arc<dyn KeyValue>) {
         let mut next_load = Instant::now();
         loop {
@@ -98,19 +96,8 @@ impl KeyspaceEvents {
         if removed.is_empty() || !self.may_have_subscribers().await {
             return false;
         }
-        let mut expired = Vec::new();
-        for DeadKey { key, expired_at_ms, .. } in removed {
-            match expired_at_ms {
-                Some(at_ms) => expired.push(expired::Key { key, at_ms }),
-                // The key was deleted. The collector reports deletions only while some node runs version 0.4.0 or earlier,
-                // which does not publish the events of commands. `del` is published even if no class is enabled.
-                None => {
-                    for message in KeyEvent::new(key, "del").messages(EventClasses::default()) {
-                        let _ = self.pubsub.publish_to_cluster(message).await;
-                    }
-                }
-            }
-        }
+        let to_message = |DeadKey { key, expired_at_ms, .. }| expired::Key { key, at_ms: expired_at_ms };
+        let expired = Vec::from_iter(removed.into_iter().map(to_message));
         for keys in expired.chunks(EXPIRED_MAX) {
             let expired = Expired { keys: keys.to_vec() };
             self.deliver_expired(&expired, Instant::now());
@@ -136,8 +123,7 @@ impl KeyspaceEvents {
     pub(crate) fn handle_entry(&self, sender: Uuid, kind: Kind, queued_at: Instant) {
         let lose_events = |databases| self.broker.disconnect(&Gap::of_events(databases), queued_at);
         match kind {
-            Kind::Expired(expired) => _ = self.deliver_expired(&expired, queued_at),
-            Kind::EventsLost(_) => lose_events(ALL_DATABASES),
+            Kind::Expired(expired) => self.deliver_expired(&expired, queued_at),
             Kind::EventsLostIn(databases) => lose_events(databases),
             Kind::End(_) if self.confirmed.lock().unaware.remove(&sender).is_some() => lose_events(ALL_DATABASES),
             _ => {}
@@ -169,13 +155,14 @@ impl KeyspaceEvents {
 
     /// Delivers `expired` events to this node's subscribers. Drops duplicates: around a failover, two nodes may report the same
     /// expiry.
-    pub(crate) fn deliver_expired(&self, expired: &Expired, published_at: Instant) -> u64 {
+    fn deliver_expired(&self, expired: &Expired, published_at: Instant) {
         let is_new = |expired: &&expired::Key| {
             let token = self.ring.with_current(|ring| ring.view.token(&expired.key));
             token.is_some_and(|token| self.collector.should_deliver(token, expired.at_ms))
         };
-        let messages = expired.keys.iter().filter(is_new).flat_map(expired_messages);
-        messages.map(|message| self.broker.deliver_published(&message, None, published_at, &[])).sum()
+        for message in expired.keys.iter().filter(is_new).flat_map(expired_messages) {
+            self.broker.deliver_published(&message, None, published_at, &[]);
+        }
     }
 
     /// Reads the enabled event classes. If that fails, the previously known classes remain in effect.

@@ -11,7 +11,6 @@ mod backlog;
 mod debts;
 mod handover;
 mod inbox;
-mod legacy;
 mod outbox;
 mod sender;
 
@@ -150,7 +149,7 @@ impl PubSub {
 
     async fn ask_witness(&self, peer: &Arc<Peer>, run: &Run) -> Option<Statement> {
         let no_key = Bytes::new();
-        let is_asked = peer.hello().supports_debts;
+        let is_asked = peer.has_connected();
         let request = || peer.request(no_key, NO_PLACEMENT_EPOCH, Operation::FindStatement(run.clone()));
         match timeout(self.limits.request_timeout, is_asked.then(request)?).await {
             Ok(Ok(reply::Result::Statement(statement))) => Some(statement),
@@ -257,16 +256,6 @@ impl PubSub {
             names.into_iter().zip(counts).for_each(|(name, count)| *totals.entry(name).or_default() += count);
         }
         (totals, missing == 0)
-    }
-
-    /// Delivers a message that was published on a node of version 0.8.0 or earlier.
-    pub(crate) fn handle_publish(&self, message: Publish) -> reply::Result {
-        reply::Result::Delivered(self.broker.deliver(&from_peer(message)))
-    }
-
-    /// Tells such a node whether to send the payload of a message.
-    pub(crate) fn handle_has_subscribers(&self, message: Publish) -> reply::Result {
-        reply::Result::Delivered(self.broker.has_subscribers(&from_peer(message)).into())
     }
 
     /// Returns this node's subscriber counts, in reply to a peer's `count_subscribers`.

@@ -75,7 +75,7 @@ impl SharedScripts {
     pub(crate) async fn flush(&self) {
         let broadcast = async || {
             let request = Operation::Scripts(self.message(&[]));
-            self.peers.broadcast_to(&request, |peer| peer.hello().supports_scripts).await
+            self.peers.broadcast(&request).await
         };
         let times = broadcast().await.into_iter().filter_map(|reply| match reply {
             reply::Result::WallClockMs(time_ms) => Some(time_ms),
@@ -94,7 +94,7 @@ impl SharedScripts {
             let _ = timeout(CHECK_INTERVAL, self.cache.wait_for_new_script()).await;
             let peers = self.successors();
             let (Some(successor), Some(predecessor)) = (peers.first(), peers.last()) else { continue };
-            let neighbors = Some([successor, predecessor].map(|peer| (peer.incarnation(), peer.hello().run)));
+            let neighbors = Some([successor, predecessor].map(|peer| (peer.incarnation(), peer.run())));
             if std::mem::replace(&mut last_neighbors, neighbors) != neighbors {
                 self.cache.mark_all_unsent();
                 sent_flush_ms = 0;
@@ -152,10 +152,10 @@ impl SharedScripts {
         }
     }
 
-    /// Returns the connected peers that share scripts, starting with the successor.
+    /// Returns the connected peers, starting with the successor.
     fn successors(&self) -> Vec<Arc<Peer>> {
         let mut peers = self.peers.all();
-        peers.retain(|peer| peer.is_connected() && peer.hello().supports_scripts);
+        peers.retain(|peer| peer.is_connected());
         peers.sort_by_key(|peer| (peer.incarnation() < self.incarnation, peer.incarnation()));
         peers
     }

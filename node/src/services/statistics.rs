@@ -126,11 +126,11 @@ impl Statistics {
             disk_bytes_free,
             disk_bytes_total,
             keys_including_unreachable: None,
-            database: 0,
             symptoms: self.peers.symptoms(),
             copied_partitions: metrics.map_or(0, |_| self.copier.copied_partitions()),
             requests: metrics.map(FrontEndMetrics::requests),
             latency_buckets: metrics.map(|metrics| metrics.latency_buckets().into()).unwrap_or_default(),
+            ..annulus_proto::previous::statistics(request.database)
         }
     }
 
@@ -145,7 +145,6 @@ impl Statistics {
         let keys_including_unreachable = self.key_counter.count_local_keys(database, &down).await.ok();
         reply::Result::Statistics(Box::new(NodeStatistics {
             keys_including_unreachable,
-            database: database.number().into(),
             ..self.local_statistics(request)
         }))
     }

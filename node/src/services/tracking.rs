@@ -90,7 +90,7 @@ impl Tracking {
 
     /// If this node has tracking clients, subscribes to the changes of all reachable nodes and waits for their replies.
     pub(crate) async fn subscribe_to_changes(&self) {
-        if self.broker.has_tracking_clients() && self.is_supported_by_peers() {
+        if self.broker.has_tracking_clients() {
             let replica = &self.replica;
             let own_id = self.ring.incarnation();
             replica.observers.change_tracker.subscribe(own_id, replica.clock.now_ms());
@@ -105,11 +105,6 @@ impl Tracking {
             true => reply::Result::Stored(Stored::default()),
             false => failure_reply(failure::Code::Unavailable, "key invalidations were not delivered"),
         }
-    }
-
-    /// Whether all reachable nodes support reporting changed keys.
-    pub(crate) fn is_supported_by_peers(&self) -> bool {
-        self.peers.all().iter().all(|peer| !peer.is_up() || supports_tracking(peer))
     }
 
     fn report_changes(&self) {
@@ -178,7 +173,7 @@ impl Subscriptions {
         let now = Instant::now();
         let own_id = tracking.ring.incarnation();
         tracking.replica.observers.change_tracker.subscribe(own_id, tracking.replica.clock.now_ms());
-        for peer in tracking.peers.all().iter().filter(|peer| supports_tracking(peer)) {
+        for peer in tracking.peers.all() {
             let confirmed = self.confirmed.clone();
             let node = peer.incarnation();
             let _ =
@@ -209,11 +204,6 @@ impl Subscriptions {
         // A gap at the previous check counts too, because it may have continued for part of the interval since then.
         std::mem::replace(&mut self.had_gap, has_gap) || has_gap
     }
-}
-
-/// Whether a peer reports changed keys. Version 0.4.0 and earlier do not.
-fn supports_tracking(peer: &Arc<Peer>) -> bool {
-    peer.hello().supports_change_subscriptions
 }
 
 fn is_confirmed(response: &PeerResult) -> bool {

@@ -121,21 +121,13 @@ impl WaitQueues {
         }
         let WaitPosition { since_ms, number } = position;
         let node = uuid_bytes(self.ring.incarnation());
-        let is_slot_lock = awaited.iter().any(AwaitedKey::is_slot_lock);
         by_owner.into_iter().all(|(owner, keys)| {
             let wait =
                 Wait { keys, since_ms, node: node.clone(), number, is_leaving: change == QueueChange::Leave };
             match peer(owner) {
                 // The owner is this node.
                 None => self.handle_wait(&wait).is_some(),
-                // Version 0.3.0 and earlier have no wait queues, and version 0.4.0 has no slot locks. `hello` is the peer's
-                // handshake.
-                Some(peer)
-                    if !peer.hello().supports_wait_queues
-                        || (is_slot_lock && !peer.hello().supports_slot_locks) =>
-                {
-                    false
-                }
+                Some(peer) if !peer.has_connected() => false,
                 Some(peer) => peer.send(Bytes::new(), NO_PLACEMENT_EPOCH, Operation::Wait(wait), drop).is_ok(),
             }
         })
@@ -164,8 +156,7 @@ impl WaitQueues {
         let installed = self.ring.load().filter(|_| !awaited.is_slot_lock());
         let next =
             installed.and_then(|installed| leader_while_disk_full(&self.quorum, &installed, slot(&awaited.key)));
-        let next =
-            next.and_then(|next| self.peers.by_index(next)).filter(|next| next.hello().supports_wait_queues);
+        let next = next.and_then(|next| self.peers.by_index(next)).filter(|next| next.has_connected());
         let AwaitedKey { key, condition } = awaited.clone();
         let wait = || Wait { keys: vec![wait::Key { key, condition }], ..wait.clone() };
         next.is_some_and(|next| next.send(Bytes::new(), NO_PLACEMENT_EPOCH, Operation::Wait(wait()), drop).is_ok())

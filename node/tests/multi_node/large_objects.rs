@@ -23,8 +23,8 @@ const KEY: &str = "large";
 /// The number of siblings of [`oversized_object`].
 const SIBLINGS: u8 = 10;
 
-/// Returns an object of 70 MiB, which exceeds a frame of version 0.9.0. Its newest value consists of the byte [`SIBLINGS`].
-pub fn oversized_object() -> Object {
+/// Returns an object of 70 MiB, which needs a frame of its own. Its newest value consists of the byte [`SIBLINGS`].
+fn oversized_object() -> Object {
     let sibling = |number: u8| {
         with_value(&Object::default(), number.into(), START_MS - 100 + u64::from(number), &vec![number; 7 * MIB])
     };

@@ -87,7 +87,6 @@ mod siblings_api;
 mod sick;
 mod slow;
 mod slow_disk;
-mod small_frames;
 mod snapshots;
 mod stall;
 mod streams;

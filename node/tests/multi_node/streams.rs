@@ -1,16 +1,17 @@
 //! The streams that carry requests between nodes. A member keeps one stream to each peer, and opens another only after it has
-//! abandoned the first. Each test starts only node 0, and connects to it with a `Sender`: a mock of node 1 that uses only the
-//! protocol features of the first release.
+//! abandoned the first. Each test starts only node 0, and connects to it with a `Sender`: a mock of node 1.
 
 use super::cluster::{Cluster, incarnation, with_value};
 use super::sender::Sender;
 use annulus_node::config::Limits;
-use annulus_proto::v1::{Frame, PaxosMessage, Read, Request, read, reply, request::Operation};
+use annulus_proto::v1::{Frame, Hello, PaxosMessage, Read, Request, read, reply, request::Operation};
+use annulus_proto::{PROTOCOL, previous};
 use bytes::Bytes;
 use dynamo::object::{Actor, Object};
 use dynamo::token::slot;
 use dynamo::transaction::{BallotNumber, BatchId, Item, Items, Message, Proposal};
 use std::time::Duration;
+use tokio::net::TcpListener;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 const NODES: usize = 3;
@@ -48,22 +49,41 @@ async fn stream_for_another_incarnation_does_not_close_the_current_stream() {
     cluster.stop().await;
 }
 
-/// A node of an earlier release closes a stream that is silent for a second, so it needs frequent heartbeats even on an idle stream.
+/// Returns the handshakes of the next release, the previous one and an earlier one, each with whether a node accepts it.
+fn releases() -> [(Hello, bool); 3] {
+    [
+        (Hello { protocol: PROTOCOL + 1, ..Hello::default() }, true),
+        (previous::hello(), true),
+        (Hello { supports_figures: false, ..previous::hello() }, false),
+    ]
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn node_of_an_earlier_release_gets_continuous_heartbeats() {
+async fn stream_from_a_release_before_the_previous_one_is_refused() {
     let mut cluster = Cluster::new(NODES, PARTITIONS);
     cluster.start(0, Limits { disk_reserve_bytes: 0, ..Limits::default() }).await;
-    let ring = cluster.view.ring().clone();
-    let mut old_node = Sender::new(&cluster, &ring, incarnation(0)).await;
-    for _ in 0..12 {
-        let frame = tokio::time::timeout(Duration::from_secs(1), old_node.frame()).await;
-        frame.expect("a heartbeat within a second").unwrap();
-        old_node.send(Frame { epoch: ring.epoch, ..Frame::default() }).await;
+    for (release, is_accepted) in releases() {
+        let mut peer = Sender::of_release(&cluster, release.clone()).await;
+        let handshake = tokio::time::timeout(TIMEOUT, peer.frame()).await.unwrap();
+        assert_eq!(handshake.is_ok(), is_accepted, "{release:?}");
     }
-    // The old node now stops sending heartbeats, so node 0 must close the stream.
-    let closed = async { while old_node.frame().await.is_ok() {} };
-    tokio::time::timeout(Duration::from_secs(3), closed).await.expect("a silent stream is closed");
     cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn stream_to_a_release_before_the_previous_one_is_closed() {
+    for (release, is_accepted) in releases() {
+        let mut cluster = Cluster::new(NODES, PARTITIONS);
+        let listener = TcpListener::bind(cluster.peer_address(1)).await.unwrap();
+        cluster.start(0, Limits { disk_reserve_bytes: 0, ..Limits::default() }).await;
+        let mut peer = Sender::accept(&listener, cluster.view.ring(), release.clone()).await;
+        assert_eq!(peer.frame().await.unwrap().hello.unwrap().protocol, PROTOCOL);
+        // On an open stream, a request or a heartbeat follows.
+        let next = tokio::time::timeout(TIMEOUT, peer.frame()).await.unwrap();
+        assert_eq!(next.is_ok(), is_accepted, "{release:?}");
+        drop((peer, listener));
+        cluster.stop().await;
+    }
 }
 
 /// A node must keep reading a stream while requests wait, because the message that unblocks them may arrive on the same stream.

@@ -62,6 +62,7 @@ async fn send_object(shared: &Arc<Shared>, node: usize) -> std::io::Result<()> {
     let hello = Hello {
         cluster: Bytes::copy_from_slice(shared.cluster.as_bytes()),
         incarnation: Bytes::copy_from_slice(&fake_incarnation.to_be_bytes()),
+        protocol: annulus_proto::PROTOCOL,
         ..Hello::default()
     };
     let request = Request {
@@ -69,8 +70,8 @@ async fn send_object(shared: &Arc<Shared>, node: usize) -> std::io::Result<()> {
         key: Bytes::from_static(KEY),
         // The version of the key's preference lists, which the receiver compares with its own.
         placement_epoch: view.placement_epoch(view.token(KEY)),
-        supports_lease_holders: true,
         operation: Some(Operation::Store(object.encode())),
+        ..Request::default()
     };
     // Connect from `CLIENTS`, the simulated host on which the clients run.
     let mut stream = sockets::connector(shared, CLIENTS)(format!("{}:{PEER_PORT}", name(node))).await?;

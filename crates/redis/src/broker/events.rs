@@ -92,8 +92,7 @@ impl KeyEvent {
     }
 
     /// Returns a marker that stands for unknown events. It covers the database of the stored key `key`, or all
-    /// databases if `key` is empty. The marker disconnects the subscribers of those events. Earlier releases
-    /// ignore it.
+    /// databases if `key` is empty. The marker disconnects the subscribers of those events.
     #[must_use]
     pub fn lost(key: Bytes) -> Self {
         Self::new(key, LOST)

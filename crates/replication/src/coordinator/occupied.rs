@@ -24,8 +24,7 @@ impl Coordinator {
     ) -> Option<Vec<bool>> {
         let installed_ring = self.quorum.ring.load()?;
         let peers = self.quorum.peers.all();
-        // Version 0.4.0 and earlier do not report their occupied slots.
-        let queried = peers.iter().filter(|peer| peer.is_responsive() && peer.hello().supports_occupied_slots);
+        let queried = peers.iter().filter(|peer| peer.is_responsive());
         // Each node reports one bit for each slot.
         let mut bitmaps_by_node: HashMap<Uuid, Bytes> =
             join_all(queried.map(|peer| self.request_occupied_slots(peer, database)))

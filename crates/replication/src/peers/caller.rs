@@ -16,7 +16,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-/// The value that means that a frame has no clock reading. Nodes before version 0.7.0 always send this value.
+/// The value that means that a frame has no clock reading.
 const NO_READING: u64 = 0;
 
 /// This process's monotonic clock. A *reading* is a time on it, in microseconds.

@@ -55,7 +55,7 @@ pub struct ClockStatus {
 impl Peers {
     /// Returns the clocks of the peers that respond in time.
     pub async fn read_clocks(&self) -> Vec<ClockReading> {
-        let peers = self.all().into_iter().filter(|peer| peer.is_up() && peer.hello().supports_read_clock);
+        let peers = self.all().into_iter().filter(|peer| peer.is_up());
         let readings = peers.map(|peer| async move {
             match read_clock(&peer, ReadClock::default(), self.limits.replica_timeout).await? {
                 reply::Result::WallClockMs(wall_ms) => {
@@ -179,7 +179,7 @@ impl Peers {
         let others =
             ring.members.iter().filter(|member| !member.gone && member.incarnation != self.ring.incarnation());
         let clock = &self.replica.clock.wall;
-        let mut voters = others.clone().count() + 1;
+        let voters = others.clone().count() + 1;
         let sent = clock.monotonic();
         let mut replies = FuturesUnordered::new();
         let request = ReadClock { has_stepped, wants_confirmed: false };
@@ -187,11 +187,8 @@ impl Peers {
             replies.push(async move { read_clock(&peer, request, time_limit).await });
         }
         while vote.result(voters).is_none() {
-            match replies.next().await? {
-                Some(reply::Result::WallClockMs(wall_ms)) => vote.add(self.offsets_of(wall_ms, sent)),
-                // Version 0.6.0 and earlier do not know the request, and so have no vote.
-                Some(reply::Result::Failure(failure)) if failure.code() == failure::Code::Invalid => voters -= 1,
-                _ => {}
+            if let Some(reply::Result::WallClockMs(wall_ms)) = replies.next().await? {
+                vote.add(self.offsets_of(wall_ms, sent));
             }
         }
         vote.result(voters)
@@ -201,7 +198,7 @@ impl Peers {
         let sent = self.replica.clock.wall.monotonic();
         let mut replies = FuturesUnordered::new();
         let request = ReadClock { has_stepped: false, wants_confirmed: true };
-        for peer in self.all().into_iter().filter(|peer| peer.is_up() && peer.hello().supports_ranking) {
+        for peer in self.all().into_iter().filter(|peer| peer.is_up()) {
             replies.push(async move { read_clock(&peer, request, POLL_TIMEOUT).await });
         }
         loop {

@@ -4,8 +4,8 @@
 //! request's placement epoch.
 
 use super::caller::{Caller, Inbound};
-use super::frames::{FrameReader, FrameWriter, Received, handshake_frame, ring_frame};
-use super::health::{HEARTBEAT_INTERVAL, IdleMode, IdleTimeout, SILENCE_MAX};
+use super::frames::{FrameReader, FrameWriter, Received, UnsupportedRelease, handshake_frame, ring_frame};
+use super::health::{HEARTBEAT_INTERVAL, IDLE_HEARTBEAT_INTERVAL, IdleTimeout, SILENCE_MAX};
 use super::operations::is_write;
 use super::pending::{BATCH_BYTES_MAX, NOTICE_ID};
 use super::write_budget::WriteBudget;
@@ -14,10 +14,10 @@ use crate::net::BoxedIo;
 use crate::replica::OperationGuard;
 use crate::storage::{StorageError, Submitted};
 use crate::ticker::Ticks;
-use annulus_proto::uuid_from;
 use annulus_proto::v1::{
     Found, Frame, Hello, Reply, Request, Standing, Stored, failure, reply, request::Operation,
 };
+use annulus_proto::{previous, uuid_from};
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
@@ -42,6 +42,8 @@ const COMMANDS_SLICE: Duration = Duration::from_millis(5);
 /// How long a node that has just started waits for its peers to connect, and the interval at which it checks.
 const PEERS_WAIT_MAX: Duration = Duration::from_secs(1);
 const PEERS_POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// Minimum interval between warnings about peers whose release is too old. Such peers reconnect several times per second.
+const REFUSAL_WARNING_INTERVAL: Duration = Duration::from_mins(1);
 
 /// Executes requests from peers.
 pub trait RequestHandler: Send + Sync + 'static {
@@ -69,12 +71,14 @@ pub struct PeerService {
     handler: Arc<dyn RequestHandler>,
     /// A token for each sender's newest stream. It is cancelled when the stream closes or a newer one replaces it.
     streams: Mutex<HashMap<Uuid, CancellationToken>>,
+    /// When the last warning about a peer's release was logged.
+    refusal_warned_at: Mutex<Option<Instant>>,
 }
 
 impl PeerService {
     /// Creates the service, with no connections.
     pub fn new(peers: Arc<Peers>, handler: Arc<dyn RequestHandler>) -> Arc<Self> {
-        Arc::new(Self { peers, handler, streams: Mutex::default() })
+        Arc::new(Self { peers, handler, streams: Mutex::default(), refusal_warned_at: Mutex::default() })
     }
 
     /// Serves one peer stream until it closes.
@@ -89,6 +93,11 @@ impl PeerService {
             Ok(validated) => validated,
             Err(reason) => return tracing::debug!(%reason, "peer stream refused"),
         };
+        let hello = handshake.hello.unwrap_or_default();
+        if !previous::is_supported_hello(&hello) {
+            // Send no handshake, because the sender would then consider this node reachable.
+            return self.warn_of_refusal(sender);
+        }
         let (replies, outgoing) = mpsc::channel::<Frame>(REPLY_FRAMES_MAX);
         let clock_us = self.peers.clock.reading_at(Instant::now());
         let _ = replies.try_send(Frame { clock_us, ..handshake_frame(&self.peers.ring, sender) });
@@ -104,12 +113,9 @@ impl PeerService {
             return;
         }
         let closed = self.register_stream(sender);
-        let hello = handshake.hello.unwrap_or_default();
-        let mut writer = FrameWriter::new(writer);
-        writer.negotiate(&hello);
-        incoming.negotiate(&hello);
+        let writer = FrameWriter::new(writer);
+        incoming.allow_large_frames();
         self.handler.stream_opened(sender, &hello, closed.clone());
-        let idle_mode = IdleMode::for_peer(hello.supports_slow_heartbeats);
         let session = Session {
             peers: self.peers.clone(),
             handler: self.handler.clone(),
@@ -126,7 +132,7 @@ impl PeerService {
         let session = Arc::new(session);
         tokio::spawn(session.clone().acknowledge_writes(writes_rx));
         tokio::spawn(session.clone().announce_changes(self.peers.own_standing.subscribe()));
-        tokio::spawn(session.run(incoming, idle_mode, writes_tx));
+        tokio::spawn(session.run(incoming, writes_tx));
         // Send the times of the latest `FLUSHDB`s with the replies. A sender that missed a flush could otherwise return flushed
         // values that it reads from this node, or compute new values from them.
         let replica = &self.peers.replica;
@@ -163,6 +169,18 @@ impl PeerService {
             return Ok((uuid_from("incarnation", &hello.incarnation)?, is_intended_recipient));
         }
         Err(Status::failed_precondition(format!("this node belongs to cluster {ours}, not to {theirs}")))
+    }
+
+    fn warn_of_refusal(&self, sender: Uuid) {
+        let mut warned_at = self.refusal_warned_at.lock();
+        if warned_at.is_none_or(|at| at.elapsed() >= REFUSAL_WARNING_INTERVAL) {
+            *warned_at = Some(Instant::now());
+            let peer = self
+                .peers
+                .by_incarnation(sender)
+                .map_or_else(|| sender.to_string(), |peer| peer.name().to_owned());
+            tracing::warn!(peer, error = %UnsupportedRelease, "peer stream refused");
+        }
     }
 
     /// Registers a new stream from a sender, and cancels the sender's previous stream. Requests left on the old stream must not be
@@ -227,7 +245,6 @@ impl Session {
     async fn run<R: AsyncRead + Unpin>(
         self: Arc<Self>,
         mut incoming: FrameReader<R>,
-        idle_mode: IdleMode,
         writes_tx: mpsc::UnboundedSender<PendingWrites>,
     ) {
         let _close_on_return = self.inbound.closed.clone().drop_guard();
@@ -235,9 +252,9 @@ impl Session {
         // Each frame with unfinished requests holds a clone of `outstanding`.
         let budget = WriteBudget::new(session.peers.clone());
         let outstanding = Arc::new(());
-        let mut heartbeats = session.peers.ticker.ticks(HEARTBEAT_INTERVAL, idle_mode.heartbeat_interval());
+        let mut heartbeats = session.peers.ticker.ticks(HEARTBEAT_INTERVAL, IDLE_HEARTBEAT_INTERVAL);
         let stream_started = Instant::now();
-        let mut idle_timeout = IdleTimeout::new(idle_mode);
+        let mut idle_timeout = IdleTimeout::new();
         let mut is_receiving_parts = false;
         loop {
             let has_outstanding = || is_receiving_parts || Arc::strong_count(&outstanding) > 1;

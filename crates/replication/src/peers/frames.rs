@@ -8,8 +8,8 @@
 //! *parts* as they arrive, because no heartbeat can overtake it.
 
 use crate::ring_state::{InstalledRing, RingState};
-use annulus_proto::uuid_bytes;
 use annulus_proto::v1::{Failure, Frame, Hello, Reply, failure, reply};
+use annulus_proto::{PROTOCOL, previous, uuid_bytes};
 use bytes::{Buf, BufMut, BytesMut};
 use prost::Message;
 use std::io;
@@ -22,8 +22,7 @@ use uuid::Uuid;
 /// The first bytes of a peer stream, which differ from the HTTP/2 preface. The last byte is the protocol version.
 pub(super) const PREFACE: [u8; 8] = *b"annulus\x02";
 
-/// Maximum size of a frame with several requests or replies. For a peer of version 0.9.0 or earlier, this is the
-/// maximum size of every message.
+/// Maximum size of a handshake, and of a frame with several requests or replies.
 pub const FRAME_BYTES_MAX: usize = 64 << 20;
 /// Maximum size of any other message between nodes. The storage engine holds no larger object either.
 pub const MESSAGE_BYTES_MAX: usize = u32::MAX as usize;
@@ -61,39 +60,26 @@ pub(super) enum FrameError {
     Decode(#[from] prost::DecodeError),
 }
 
+/// The reason why a node refuses the handshake of a release that is too old.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the peer runs a release before {version}, which cannot serve beside this one; upgrade the cluster to {version} first, or stop \
+     all its nodes and jobs, and then start them with this release",
+    version = previous::VERSION
+)]
+pub(super) struct UnsupportedRelease;
+
 /// Returns the handshake, the first message in each direction. It identifies the sender and the intended `receiver` by their
-/// incarnations. The `supports_…` flags announce features that older releases lack.
+/// incarnations.
 pub(super) fn handshake_frame(ring: &RingState, receiver: Uuid) -> Frame {
     let hello = Hello {
         cluster: uuid_bytes(ring.cluster()),
         incarnation: uuid_bytes(ring.incarnation()),
         receiver: uuid_bytes(receiver),
-        supports_gc_lead: true,
-        supports_slow_heartbeats: true,
-        supports_large_frames: true,
-        supports_wait_queues: true,
-        supports_change_subscriptions: true,
-        supports_occupied_slots: true,
-        supports_transfer_recovery: true,
-        supports_keyspace_events: true,
-        supports_slot_locks: true,
-        supports_read_leases: true,
-        supports_expired_events: true,
-        supports_list_clients: true,
-        supports_read_clock: true,
-        supports_ranking: true,
-        supports_patches: true,
-        supports_has_subscribers: true,
-        supports_hot_keys: true,
-        supports_groups: true,
-        supports_scripts: true,
-        supports_debts: true,
-        supports_leaving_runs: true,
-        supports_marks: true,
-        supports_figures: true,
-        supports_cancellation: true,
         run: ring.run(),
         uptime_ms: ring.uptime().as_millis() as u64,
+        protocol: PROTOCOL,
+        ..previous::hello()
     };
     Frame { epoch: ring.epoch(), hello: Some(hello), ..Frame::default() }
 }
@@ -110,15 +96,9 @@ pub(super) fn ring_frame(ring: &RingState) -> Frame {
     ring.load().map(frame).unwrap_or_default()
 }
 
-/// Returns the maximum size of a frame on a stream, given the peer's handshake.
-fn frame_bytes_max(hello: &Hello) -> usize {
-    if hello.supports_large_frames { MESSAGE_BYTES_MAX } else { FRAME_BYTES_MAX }
-}
-
-/// Returns the failure reply for a request or reply that is too long for the peer. Sending the long message itself
-/// would make the peer close the stream.
+/// Returns the failure reply for a request or reply that is too long for a frame.
 fn too_long(id: u64, code: failure::Code, bytes: usize) -> Reply {
-    let message = format!("a message has {bytes} bytes; nodes up to version 0.9.0 accept {FRAME_BYTES_MAX}");
+    let message = format!("a message has {bytes} bytes; nodes accept at most {MESSAGE_BYTES_MAX}");
     let failure = Failure { code: code as i32, message, ..Failure::default() };
     Reply { id, result: Some(reply::Result::Failure(failure)) }
 }
@@ -147,9 +127,9 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         Self { io, buffer: BytesMut::new(), bytes_max: FRAME_BYTES_MAX, parts: 0, last_frame_bytes: 0 }
     }
 
-    /// Applies the peer's handshake.
-    pub(super) fn negotiate(&mut self, hello: &Hello) {
-        self.bytes_max = frame_bytes_max(hello);
+    /// Raises the size limit of frames, once the peer's handshake has been accepted.
+    pub(super) fn allow_large_frames(&mut self) {
+        self.bytes_max = MESSAGE_BYTES_MAX;
     }
 
     /// Returns the next frame, or `None` if the peer has closed the stream. Cancel-safe: no data is lost if the future is
@@ -229,12 +209,7 @@ pub(super) struct FrameWriter<W> {
 impl<W: AsyncWrite + Unpin> FrameWriter<W> {
     /// Creates a writer. The side that opened the connection must call `write_preface` first.
     pub(super) fn new(io: W) -> Self {
-        Self { io, buffer: BytesMut::new(), bytes_max: FRAME_BYTES_MAX }
-    }
-
-    /// Applies the peer's handshake.
-    pub(super) fn negotiate(&mut self, hello: &Hello) {
-        self.bytes_max = frame_bytes_max(hello);
+        Self { io, buffer: BytesMut::new(), bytes_max: MESSAGE_BYTES_MAX }
     }
 
     /// Appends the preface to the write buffer. Call it before adding the first frame.
@@ -379,7 +354,8 @@ mod tests {
             sender.send(frame).await.unwrap();
         }
         drop(sender);
-        tokio::spawn(FrameWriter::new(near).write_all(frames, std::convert::identity));
+        let writer = FrameWriter { bytes_max: FRAME_BYTES_MAX, ..FrameWriter::new(near) };
+        tokio::spawn(writer.write_all(frames, std::convert::identity));
         let (mut reader, mut replies) = (FrameReader::new(far), Vec::new());
         while let Some(frame) = reader.next().await.unwrap() {
             replies.extend(frame.replies);
@@ -390,17 +366,18 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn oversized_request_fails_alone_unless_the_peer_supports_it() {
+    async fn large_request_gets_its_own_frame_and_fails_alone_if_oversized() {
         let request = |(id, bytes)| Request { id, key: vec![0; bytes].into(), ..Request::default() };
         let requests = Vec::from([(1, 1), (2, FRAME_BYTES_MAX), (3, 1)].map(request));
-        for (supports_large_frames, sent, failed) in [(true, &[1, 2, 3][..], &[][..]), (false, &[1, 3], &[2])] {
-            let (hello, mut wire) = (Hello { supports_large_frames, ..Hello::default() }, Vec::new());
-            let mut writer = FrameWriter::new(&mut wire);
-            writer.negotiate(&hello);
+        for (bytes_max, sent, failed) in
+            [(MESSAGE_BYTES_MAX, &[1, 2, 3][..], &[][..]), (FRAME_BYTES_MAX, &[1, 3], &[2])]
+        {
+            let mut wire = Vec::new();
+            let mut writer = FrameWriter { bytes_max, ..FrameWriter::new(&mut wire) };
             let failures = writer.add_requests(Frame { requests: requests.clone(), ..Frame::default() }).unwrap();
             writer.flush().await.unwrap();
             let (mut reader, mut received) = (FrameReader::new(&wire[..]), Vec::new());
-            reader.negotiate(&hello);
+            reader.allow_large_frames();
             while let Some(frame) = reader.next().await.unwrap() {
                 received.extend(frame.requests.iter().map(|request| request.id));
             }

@@ -94,7 +94,7 @@ fn random_request(rng: &mut FuzzRng) -> Request {
             object: random_bytes(rng),
             is_optional: false,
         })),
-        4 => Some(Operation::ReadHint(ReadHint { incarnation: random_bytes(rng) })),
+        4 => Some(Operation::ReadHint(ReadHint {})),
         5 => Some(Operation::Transact(random_transaction(rng))),
         6 => {
             let (slot, message) = (rng.below(20_000) as u32, random_bytes(rng));
@@ -117,8 +117,8 @@ fn random_request(rng: &mut FuzzRng) -> Request {
         id: rng.number(),
         key: random_bytes(rng),
         placement_epoch: rng.number(),
-        supports_lease_holders: rng.one_in(2),
         operation,
+        ..Request::default()
     }
 }
 
@@ -167,32 +167,10 @@ fn random_frame(rng: &mut FuzzRng) -> Frame {
             cluster: random_bytes(rng),
             incarnation: random_bytes(rng),
             receiver: random_bytes(rng),
-            supports_gc_lead: rng.one_in(2),
-            supports_wait_queues: rng.one_in(2),
-            supports_change_subscriptions: rng.one_in(2),
-            supports_occupied_slots: rng.one_in(2),
-            supports_transfer_recovery: rng.one_in(2),
-            supports_keyspace_events: rng.one_in(2),
-            supports_slot_locks: rng.one_in(2),
-            supports_read_leases: rng.one_in(2),
-            supports_expired_events: rng.one_in(2),
-            supports_list_clients: rng.one_in(2),
-            supports_read_clock: rng.one_in(2),
-            supports_ranking: rng.one_in(2),
-            supports_slow_heartbeats: rng.one_in(2),
-            supports_large_frames: rng.one_in(2),
-            supports_patches: rng.one_in(2),
-            supports_has_subscribers: rng.one_in(2),
-            supports_hot_keys: rng.one_in(2),
-            supports_groups: rng.one_in(2),
-            supports_scripts: rng.one_in(2),
-            supports_debts: rng.one_in(2),
-            supports_leaving_runs: rng.one_in(2),
-            supports_marks: rng.one_in(2),
-            supports_figures: rng.one_in(2),
-            supports_cancellation: rng.one_in(2),
             run: rng.one_in(2).into(),
             uptime_ms: rng.one_in(2).into(),
+            protocol: rng.any() as u32,
+            ..Hello::default()
         }),
         requests: (0..rng.below(4)).map(|_| random_request(rng)).collect(),
         replies: (0..rng.below(4)).map(|_| random_reply(rng)).collect(),

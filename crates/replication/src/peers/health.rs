@@ -2,7 +2,6 @@
 //!
 //! A *stream* is this node's connection to a peer. While a reply is outstanding on a stream, both ends send frequent heartbeats, so
 //! that a failure is detected quickly. On an idle stream heartbeats are rare, because every node sends them to every other node.
-//! Nodes of version 0.3.0 and earlier always send frequent heartbeats.
 
 use dynamo::detector::{Detector, SilenceTimer};
 use parking_lot::Mutex;
@@ -15,120 +14,84 @@ use tokio::time::{Instant, Sleep, sleep_until};
 /// Heartbeat interval while a reply is outstanding.
 pub(super) const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);
 /// Heartbeat interval on an idle stream.
-const IDLE_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(4);
+pub(super) const IDLE_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(4);
 /// A peer that is silent for three heartbeats is suspected, and requests are routed around it.
 pub(super) const SUSPECTED_AFTER: Duration = Duration::from_millis(750);
 /// A stream with no message for this long (four heartbeats) is closed.
 pub(super) const SILENCE_MAX: Duration = Duration::from_millis(1000);
-/// Replaces `SILENCE_MAX` while a stream is idle and its heartbeats are slow.
+/// Replaces `SILENCE_MAX` while a stream is idle.
 const IDLE_SILENCE_MAX: Duration = Duration::from_secs(16);
 /// A peer is suspected despite its heartbeats if it sends no reply for this long to requests that it should answer quickly. The
 /// limit is longer than a sync on a busy disk.
 const STALL_MAX: Duration = Duration::from_millis(2000);
-
-/// The heartbeat mode of both ends of a stream while no reply is outstanding.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum IdleMode {
-    /// Heartbeats continue at `HEARTBEAT_INTERVAL`.
-    Normal,
-    /// Heartbeats slow down to `IDLE_HEARTBEAT_INTERVAL`.
-    Slow,
-}
-
-impl IdleMode {
-    /// Returns the mode to use with a peer. The argument comes from the peer's handshake message.
-    pub(super) fn for_peer(supports_slow_heartbeats: bool) -> Self {
-        if supports_slow_heartbeats { Self::Slow } else { Self::Normal }
-    }
-
-    /// Returns the heartbeat interval for an idle stream.
-    pub(super) fn heartbeat_interval(self) -> Duration {
-        if self == Self::Slow { IDLE_HEARTBEAT_INTERVAL } else { HEARTBEAT_INTERVAL }
-    }
-
-    fn silence_max(self) -> Duration {
-        if self == Self::Slow { IDLE_SILENCE_MAX } else { SILENCE_MAX }
-    }
-}
 
 /// This node's view of one peer's health.
 #[derive(Debug)]
 pub struct PeerHealth {
     /// The origin of the times that are passed to the detector, which has no clock.
     started: Instant,
-    state: Mutex<(Detector, IdleMode)>,
+    detector: Mutex<Detector>,
 }
 
 impl PeerHealth {
     pub(super) fn new() -> Self {
-        Self { started: Instant::now(), state: Mutex::new((Detector::new(Duration::ZERO), IdleMode::Normal)) }
+        Self { started: Instant::now(), detector: Mutex::new(Detector::new(Duration::ZERO)) }
     }
 
     /// Resets the detector after a stream has closed, because the old state says nothing about the next stream.
     pub(super) fn reset(&self) {
-        self.state.lock().0 = Detector::new(self.started.elapsed());
-    }
-
-    /// Records that a stream has opened. Does not reset the detector, which may already count requests that are queued for
-    /// this stream.
-    pub(super) fn record_connect(&self, idle: IdleMode) {
-        self.state.lock().1 = idle;
-        self.record_message();
+        *self.detector.lock() = Detector::new(self.started.elapsed());
     }
 
     /// Records that a message has arrived from the peer.
     pub(super) fn record_message(&self) {
-        self.state.lock().0.record_message(self.started.elapsed());
+        self.detector.lock().record_message(self.started.elapsed());
     }
 
     /// Records that a request is being sent. `is_prompt` is true if the peer should reply quickly. Each call must be followed by
     /// [`PeerHealth::record_response`] or [`PeerHealth::record_abandoned`], unless the stream closes. Returns the current time, relative to
     /// a fixed origin.
     pub(super) fn record_request(&self, is_prompt: bool) -> Duration {
-        let mut state = self.state.lock();
+        let mut detector = self.detector.lock();
         let now = self.started.elapsed();
-        state.0.record_request(is_prompt, now);
+        detector.record_request(is_prompt, now);
         now
     }
 
     /// Records a reply. Returns the current time, relative to the same origin.
     pub(super) fn record_response(&self, is_prompt: bool) -> Duration {
-        let mut state = self.state.lock();
+        let mut detector = self.detector.lock();
         let now = self.started.elapsed();
-        state.0.record_response(is_prompt, now);
+        detector.record_response(is_prompt, now);
         now
     }
 
     /// Records that a request could not be sent.
     pub(super) fn record_abandoned(&self, is_prompt: bool) {
-        self.state.lock().0.record_abandoned(is_prompt);
+        self.detector.lock().record_abandoned(is_prompt);
     }
 
     /// Returns the time since which replies have been outstanding, or `None` if none is.
     pub(super) fn outstanding_since(&self) -> Option<Instant> {
-        self.state.lock().0.outstanding_since().map(|since| self.started + since)
+        self.detector.lock().outstanding_since().map(|since| self.started + since)
     }
 
     /// Whether a message has arrived from the peer within this time.
     pub(crate) fn was_heard_within(&self, time: Duration) -> bool {
-        self.state.lock().0.silent_for(self.started.elapsed()) < time
+        self.detector.lock().silent_for(self.started.elapsed()) < time
     }
 
     /// Whether the peer is currently not suspected.
     pub(super) fn is_alive(&self) -> bool {
         let now = self.started.elapsed();
-        let (detector, idle) = *self.state.lock();
-        let silent = match idle {
-            IdleMode::Normal => detector.silent_for(now),
-            IdleMode::Slow => detector.silent_while_outstanding(now),
-        };
-        silent < SUSPECTED_AFTER && detector.stalled_for(now) < STALL_MAX
+        let detector = self.detector.lock();
+        detector.silent_while_outstanding(now) < SUSPECTED_AFTER && detector.stalled_for(now) < STALL_MAX
     }
 
     /// Completes once the peer has been silent for `SUSPECTED_AFTER` while a reply is outstanding.
     pub(super) async fn wait_until_suspected(&self) {
         loop {
-            let silent = self.state.lock().0.silent_while_outstanding(self.started.elapsed());
+            let silent = self.detector.lock().silent_while_outstanding(self.started.elapsed());
             if silent >= SUSPECTED_AFTER {
                 return;
             }
@@ -139,7 +102,7 @@ impl PeerHealth {
     /// Returns how long the peer has gone without replying to requests that it should answer quickly, or zero if none is waiting.
     #[must_use]
     pub(crate) fn stalled_for(&self) -> Duration {
-        self.state.lock().0.stalled_for(self.started.elapsed())
+        self.detector.lock().stalled_for(self.started.elapsed())
     }
 }
 
@@ -152,14 +115,14 @@ pub(super) struct IdleTimeout {
 }
 
 impl IdleTimeout {
-    pub(super) fn new(idle: IdleMode) -> Self {
+    pub(super) fn new() -> Self {
         let started = Instant::now();
         // If a check is more than `lateness_max` late, `SilenceTimer` assumes that this process was paused, and restarts
         // the timeout.
         let lateness_max = HEARTBEAT_INTERVAL;
         let now = Duration::ZERO;
-        let silence = SilenceTimer::new(SILENCE_MAX, idle.silence_max(), lateness_max, now);
-        Self { started, silence, timer: Box::pin(sleep_until(started + idle.silence_max())) }
+        let silence = SilenceTimer::new(SILENCE_MAX, IDLE_SILENCE_MAX, lateness_max, now);
+        Self { started, silence, timer: Box::pin(sleep_until(started + IDLE_SILENCE_MAX)) }
     }
 
     /// Records that a message has arrived.
@@ -198,27 +161,25 @@ mod tests {
     use tokio::time::{sleep, timeout};
 
     #[tokio::test(start_paused = true)]
-    async fn peer_with_slow_heartbeats_is_suspected_only_while_a_reply_is_outstanding() {
-        let (slow, normal) = (PeerHealth::new(), PeerHealth::new());
-        slow.record_connect(IdleMode::Slow);
-        normal.record_connect(IdleMode::Normal);
+    async fn peer_is_suspected_only_while_a_reply_is_outstanding() {
+        let health = PeerHealth::new();
+        health.record_message();
         sleep(Duration::from_secs(3)).await;
-        assert!(slow.is_alive() && !slow.was_heard_within(SUSPECTED_AFTER));
-        assert!(!normal.is_alive(), "a peer that should send frequent heartbeats is suspected");
+        assert!(health.is_alive() && !health.was_heard_within(SUSPECTED_AFTER));
         let is_prompt = false;
-        slow.record_request(is_prompt);
+        health.record_request(is_prompt);
         sleep(SUSPECTED_AFTER - Duration::from_millis(1)).await;
-        assert!(slow.is_alive());
+        assert!(health.is_alive());
         sleep(Duration::from_millis(1)).await;
-        assert!(!slow.is_alive());
-        slow.record_response(is_prompt);
-        assert!(slow.is_alive());
+        assert!(!health.is_alive());
+        health.record_response(is_prompt);
+        assert!(health.is_alive());
     }
 
     #[tokio::test(start_paused = true)]
     async fn idle_stream_has_a_longer_timeout() {
         let (started, outstanding) = (Instant::now(), Cell::new(None));
-        let mut idle = IdleTimeout::new(IdleMode::Slow);
+        let mut idle = IdleTimeout::new();
         assert!(timeout(Duration::from_secs(9), idle.expired(|| outstanding.get())).await.is_err());
         outstanding.set(Some(Instant::now()));
         idle.expired(|| outstanding.get()).await;
@@ -227,8 +188,5 @@ mod tests {
         idle.record_message();
         idle.expired(|| outstanding.get()).await;
         assert_eq!(started.elapsed(), Duration::from_secs(9) + SILENCE_MAX + IDLE_SILENCE_MAX);
-        let started = Instant::now();
-        IdleTimeout::new(IdleMode::Normal).expired(|| None).await;
-        assert_eq!(started.elapsed(), SILENCE_MAX);
     }
 }

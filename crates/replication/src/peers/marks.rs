@@ -64,7 +64,7 @@ impl Marker {
     /// Judges the interval that has ended. `commit` is the duration of its last commit.
     pub(super) fn judge(&mut self, peers: &Peers, now: Duration, commit: Option<Duration>) {
         let sample = |peer: &Arc<Peer>| {
-            let is_up = peer.is_up() && peer.hello().supports_marks;
+            let is_up = peer.is_up();
             (peer.index, peer.measurements.lock().take_sample(is_up))
         };
         let others = peers.all();

@@ -366,7 +366,13 @@ impl Peers {
 
     /// Sends a request to every reachable peer, and returns the replies that arrive in time.
     pub async fn broadcast(&self, operation: &Operation) -> Vec<reply::Result> {
-        self.broadcast_to(operation, |_| true).await
+        let peers = self.all();
+        let requests = peers.iter().filter(|peer| peer.is_up()).map(|peer| {
+            let no_key = Bytes::new();
+            let request = peer.request(no_key, NO_PLACEMENT_EPOCH, operation.clone());
+            async { tokio::time::timeout(self.limits.replica_timeout, request).await.ok()?.ok() }
+        });
+        join_all(requests).await.into_iter().flatten().collect()
     }
 
     /// Sends a request to every connected peer, but does not wait for slow ones: see [`Peer::is_awaited`].
@@ -379,21 +385,6 @@ impl Peers {
             }
             let request = peer.request(no_key, NO_PLACEMENT_EPOCH, operation.clone());
             tokio::time::timeout(self.limits.replica_timeout, request).await.ok()?.ok()
-        });
-        join_all(requests).await.into_iter().flatten().collect()
-    }
-
-    /// Like [`Self::broadcast`], but only to the peers that satisfy `is_recipient`.
-    pub async fn broadcast_to(
-        &self,
-        operation: &Operation,
-        is_recipient: fn(&Peer) -> bool,
-    ) -> Vec<reply::Result> {
-        let peers = self.all();
-        let requests = peers.iter().filter(|peer| peer.is_up() && is_recipient(peer)).map(|peer| {
-            let no_key = Bytes::new();
-            let request = peer.request(no_key, NO_PLACEMENT_EPOCH, operation.clone());
-            async { tokio::time::timeout(self.limits.replica_timeout, request).await.ok()?.ok() }
         });
         join_all(requests).await.into_iter().flatten().collect()
     }

@@ -113,7 +113,7 @@ impl Peers {
     /// Returns the recent reports of the peers, and requests the next ones.
     fn poll_reports(&self) -> BTreeMap<MemberIndex, Report> {
         let mut reports = BTreeMap::new();
-        for peer in self.all().into_iter().filter(|peer| peer.is_up() && peer.hello().supports_ranking) {
+        for peer in self.all().into_iter().filter(|peer| peer.is_up()) {
             peer.ping_if_silent_for(REPORT_INTERVAL);
             let delay = match peer.delay_ms.load(Relaxed) {
                 u32::MAX => Duration::MAX,

@@ -1,10 +1,8 @@
-//! Describes each operation of the peer protocol: how soon it gets a reply, whether it is a write, its size, and which peers
-//! support it.
+//! Describes each operation of the peer protocol: how soon it gets a reply, whether it is a write, and its size.
 
 use super::frames::FRAME_BYTES_MAX;
-use annulus_proto::v1::{Hello, Request, request::Operation};
+use annulus_proto::v1::{Request, request::Operation};
 use bytes::Bytes;
-use dynamo::ring::{DATA_LEVEL_4, DATA_LEVEL_5, DATA_LEVEL_6};
 use prost::Message;
 
 /// The approximate size of a request, in addition to its key and its operation.
@@ -30,20 +28,11 @@ pub(super) fn request_bytes(request: &Request) -> usize {
     REQUEST_BYTES + request.key.len() + operation_bytes
 }
 
-/// Whether a peer with this handshake has the flag that the request needs, if it needs one.
-pub(super) fn is_supported(request: &Request, hello: &Hello) -> bool {
-    match request.operation.as_ref().map(|operation| describe(operation).needs) {
-        Some(Needs::Flag(has_flag)) => has_flag(hello),
-        Some(Needs::Nothing | Needs::DataLevel(_)) | None => true,
-    }
-}
-
 struct Description {
     latency: Latency,
     kind: Kind,
     /// The estimated size of the operation. It counts against the memory limits of both nodes.
     bytes: usize,
-    needs: Needs,
 }
 
 /// How soon a healthy peer replies.
@@ -65,16 +54,6 @@ enum Kind {
     Other,
 }
 
-/// What shows that a peer supports an operation.
-enum Needs {
-    /// Every release since version 0.2.0 supports it.
-    Nothing,
-    /// The peer's handshake has this flag. A stream does not carry the operation to any other peer.
-    Flag(fn(&Hello) -> bool),
-    /// The ring has this data level, at which no earlier release runs. The caller must check the level.
-    DataLevel(#[cfg_attr(not(test), expect(dead_code, reason = "a test compares it with the releases"))] u32),
-}
-
 /// Describes an operation. Do not add a wildcard arm: each new operation must get its own answers.
 ///
 /// The literals are rough allowances for fixed-size fields.
@@ -82,79 +61,66 @@ enum Needs {
 #[inline(always)]
 #[rustfmt::skip]
 fn describe(operation: &Operation) -> Description {
-    use {Kind::*, Latency::*, Needs::*, Operation as Op};
+    use {Kind::*, Latency::*, Operation as Op};
     let length = |part: &Option<Bytes>| part.as_ref().map_or(0, Bytes::len);
-    let (latency, kind, needs, bytes) = match operation {
+    let (latency, kind, bytes) = match operation {
         // Plain writes and reads.
-        Op::Store(object) => (Prompt, Write, Nothing, object.len()),
+        Op::Store(object) => (Prompt, Write, object.len()),
         Op::StoreAll(all) => {
             let bytes = all.items.iter().map(|item| item.key.len() + item.object.len() + GROUPED_WRITE_BYTES).sum();
-            (Prompt, Write, Flag(|hello| hello.supports_groups), bytes)
+            (Prompt, Write, bytes)
         }
-        Op::Hint(hint) => (Prompt, Write, Nothing, hint.object.len() + 16),
-        Op::Coordinate(write) => (Waits, Other, Nothing, length(&write.value) + length(&write.change) + 64),
+        Op::Hint(hint) => (Prompt, Write, hint.object.len() + 16),
+        Op::Coordinate(write) => (Waits, Other, length(&write.value) + length(&write.change) + 64),
         Op::Read(read) => {
             let item_bytes: usize = read.items.iter().map(|item| item.key.len() + 32).sum();
-            (Prompt, Other, Nothing, read.command.len() + item_bytes)
+            (Prompt, Other, read.command.len() + item_bytes)
         }
-        Op::ReadHint(_) => (Prompt, Other, Nothing, SMALL_BYTES),
-        Op::AnnounceFlush(_) | Op::Flush(_) => (Prompt, Other, DataLevel(DATA_LEVEL_4), SMALL_BYTES),
+        Op::ReadHint(_) => (Prompt, Other, SMALL_BYTES),
+        Op::AnnounceFlush(_) | Op::Flush(_) => (Prompt, Other, SMALL_BYTES),
 
         // Read leases.
-        Op::GrantLease(grant) => (Prompt, Other, Flag(|hello| hello.supports_read_leases), grant.slots.len() * 12),
-        Op::RevokeLeases(_) => (Waits, Other, Flag(|hello| hello.supports_read_leases), SMALL_BYTES),
-        Op::DropLease(_) => (Prompt, Other, Flag(|hello| hello.supports_read_leases), SMALL_BYTES),
+        Op::GrantLease(grant) => (Prompt, Other, grant.slots.len() * 12),
+        Op::RevokeLeases(_) => (Waits, Other, SMALL_BYTES),
+        Op::DropLease(_) => (Prompt, Other, SMALL_BYTES),
 
         // Transactions.
         Op::Transact(transact) => {
             let key_bytes: usize = transact.keys.iter().map(|key| key.len() + 16).sum();
             let work_bytes = transact.program.len() + length(&transact.change);
-            (Waits, Other, Nothing, key_bytes + work_bytes + transact.acknowledged.len() * 24)
+            (Waits, Other, key_bytes + work_bytes + transact.acknowledged.len() * 24)
         }
-        Op::CancelTransaction(_) => (Prompt, Other, Flag(|hello| hello.supports_cancellation), SMALL_BYTES),
+        Op::CancelTransaction(_) => (Prompt, Other, SMALL_BYTES),
         Op::Paxos(paxos) => {
             let saved_bytes = (paxos.saved_bytes as usize).min(FRAME_BYTES_MAX);
-            (Prompt, Write, Nothing, paxos.message.len() + saved_bytes)
+            (Prompt, Write, paxos.message.len() + saved_bytes)
         }
-        Op::RecoverPartition(_) => (Waits, Other, Nothing, SMALL_BYTES),
-        Op::Attempt(attempt) => (Waits, Other, DataLevel(DATA_LEVEL_5), attempt.encoded_len()),
-        Op::Outcome(_) => (Waits, Other, DataLevel(DATA_LEVEL_5), SMALL_BYTES),
+        Op::RecoverPartition(_) => (Waits, Other, SMALL_BYTES),
+        Op::Attempt(attempt) => (Waits, Other, attempt.encoded_len()),
+        Op::Outcome(_) => (Waits, Other, SMALL_BYTES),
 
         // Pub/Sub and keyspace events.
-        Op::Publish(message) => (Prompt, Other, Nothing, message.channel.len() + message.payload.len()),
-        Op::HasSubscribers(message) => {
-            let bytes = message.channel.len() + message.payload.len();
-            (Prompt, Other, Flag(|hello| hello.supports_has_subscribers), bytes)
-        }
-        Op::Subscribers(_) => (Prompt, Other, Nothing, SMALL_BYTES),
-        Op::Messages(messages) => (Prompt, Other, Flag(|hello| hello.run != 0), messages.encoded_len()),
-        Op::FindStatement(_) | Op::GetListeners(_) | Op::PrepareHandover(_) => {
-            (Prompt, Other, Flag(|hello| hello.supports_debts), SMALL_BYTES)
-        }
-        Op::FinishHandover(_) => (Prompt, Other, Flag(|hello| hello.supports_leaving_runs), SMALL_BYTES),
-        Op::Listeners(_) => (Prompt, Other, Flag(|hello| hello.supports_keyspace_events), SMALL_BYTES),
-        Op::Expired(expired) => {
-            let bytes = expired.keys.iter().map(|expired| expired.key.len() + 16).sum();
-            (Prompt, Other, Flag(|hello| hello.supports_expired_events), bytes)
-        }
+        Op::Subscribers(_) => (Prompt, Other, SMALL_BYTES),
+        Op::Messages(messages) => (Prompt, Other, messages.encoded_len()),
+        Op::FindStatement(_) | Op::GetListeners(_) | Op::PrepareHandover(_) => (Prompt, Other, SMALL_BYTES),
+        Op::FinishHandover(_) => (Prompt, Other, SMALL_BYTES),
+        Op::Listeners(_) => (Prompt, Other, SMALL_BYTES),
 
         // Other services.
-        Op::Wait(_) | Op::WakeClient(_) => (Prompt, Other, Flag(|hello| hello.supports_wait_queues), SMALL_BYTES),
-        Op::SubscribeToChanges(_) | Op::Changed(_) => {
-            (Prompt, Other, Flag(|hello| hello.supports_change_subscriptions), SMALL_BYTES)
-        }
-        Op::Scripts(scripts) => (Prompt, Other, Flag(|hello| hello.supports_scripts), scripts.encoded_len()),
-        Op::FindScript(_) => (Prompt, Other, Flag(|hello| hello.supports_scripts), SMALL_BYTES),
-        Op::GetStatistics(_) => (Prompt, Other, Nothing, SMALL_BYTES),
-        Op::OccupiedSlots(_) => (Prompt, Other, Flag(|hello| hello.supports_occupied_slots), SMALL_BYTES),
-        Op::ListClients(_) => (Prompt, Other, Flag(|hello| hello.supports_list_clients), SMALL_BYTES),
-        Op::HotKeys(_) => (Prompt, Other, Flag(|hello| hello.supports_hot_keys), SMALL_BYTES),
-        Op::GetFigures(_) => (Prompt, Other, Flag(|hello| hello.supports_figures), SMALL_BYTES),
-        Op::ReadClock(_) => (Prompt, Other, Flag(|hello| hello.supports_read_clock), SMALL_BYTES),
-        Op::DelayWrites(_) => (Prompt, Other, DataLevel(DATA_LEVEL_5), SMALL_BYTES),
-        Op::GetIdleTimes(_) => (Prompt, Other, DataLevel(DATA_LEVEL_6), SMALL_BYTES),
+        Op::Wait(_) | Op::WakeClient(_) => (Prompt, Other, SMALL_BYTES),
+        Op::SubscribeToChanges(_) | Op::Changed(_) => (Prompt, Other, SMALL_BYTES),
+        Op::Scripts(scripts) => (Prompt, Other, scripts.encoded_len()),
+        Op::FindScript(_) => (Prompt, Other, SMALL_BYTES),
+        Op::GetStatistics(_) => (Prompt, Other, SMALL_BYTES),
+        Op::OccupiedSlots(_) => (Prompt, Other, SMALL_BYTES),
+        Op::ListClients(_) => (Prompt, Other, SMALL_BYTES),
+        Op::HotKeys(_) => (Prompt, Other, SMALL_BYTES),
+        Op::GetFigures(_) => (Prompt, Other, SMALL_BYTES),
+        Op::ReadClock(_) => (Prompt, Other, SMALL_BYTES),
+        Op::DelayWrites(_) => (Prompt, Other, SMALL_BYTES),
+        Op::GetIdleTimes(_) => (Prompt, Other, SMALL_BYTES),
     };
-    Description { latency, kind, bytes, needs }
+    Description { latency, kind, bytes }
 }
 
 #[cfg(test)]

@@ -16,8 +16,7 @@ use std::time::Duration;
 const UNFIT_MEMORY: Duration = Duration::from_secs(15);
 
 impl Peers {
-    /// Returns the current ranking. While any peer runs a release without ranking, replicas are simply ranked in
-    /// the order of their preference lists.
+    /// Returns the current ranking.
     #[must_use]
     pub fn ranking(&self) -> Arc<Ranking> {
         self.ranking.load_full()
@@ -143,19 +142,9 @@ impl Peers {
     }
 
     fn rank(&self, own: &proto::Standing, peers: &[Arc<Peer>]) -> Ranking {
-        let hellos = Vec::from_iter(peers.iter().filter(|peer| peer.has_stream()).map(|peer| peer.hello()));
-        if !hellos.iter().all(|hello| hello.supports_ranking) {
-            return Ranking::default();
-        }
         let me = self.ring.with_current(|installed| installed.me).flatten();
         let of_peers = peers.iter().map(|peer| (peer.index, peer.current_standing()));
-        let standings = of_peers.chain(me.map(|me| (me, from_message(own))));
-        if hellos.iter().all(|hello| hello.supports_marks) {
-            return standings.collect();
-        }
-        // Ignore all marks, because a peer's release does not support them. That peer would otherwise choose
-        // different leaders than this node.
-        standings.map(|(member, standing)| (member, Standing { marks: Marks::default(), ..standing })).collect()
+        of_peers.chain(me.map(|me| (me, from_message(own)))).collect()
     }
 }
 

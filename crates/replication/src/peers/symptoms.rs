@@ -70,5 +70,5 @@ fn cannot_connect<'a>(names: &str, peers: impl Iterator<Item = &'a Arc<Peer>>) -
 
 /// Whether one of the peers can connect to a member.
 fn is_reached(peers: &[Arc<Peer>], member: &Peer) -> bool {
-    peers.iter().any(|peer| peer.is_up() && peer.hello().supports_ranking && !peer.reports_unlinked(member.index))
+    peers.iter().any(|peer| peer.is_up() && !peer.reports_unlinked(member.index))
 }

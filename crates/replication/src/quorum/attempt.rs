@@ -13,9 +13,6 @@ use tokio::time::{Instant, timeout_at};
 /// Delay between two attempts.
 pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(5);
 
-/// The text of [`AttemptError::ReplyNotStored`]. Nodes of version 0.10.0 and earlier recognize that error only by this text.
-pub(super) const REPLY_NOT_STORED: &str = "the reply was not stored";
-
 /// The reason why an attempt to execute a request failed.
 #[derive(Clone, Debug)]
 pub(crate) enum AttemptError {
@@ -52,7 +49,7 @@ impl AttemptError {
 
 /// Returns the client's error for [`AttemptError::ReplyNotStored`].
 pub(crate) fn reply_not_stored() -> RequestError {
-    RequestError::Uncertain(format!("{REPLY_NOT_STORED}; the transaction may have been committed"))
+    RequestError::Uncertain(String::from("the reply was not stored; the transaction may have been committed"))
 }
 
 /// Returns the timeout for a write that is forwarded to another node.

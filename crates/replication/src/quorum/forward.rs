@@ -3,7 +3,7 @@
 //! Requests carry the key's placement epoch. A member that knows of a later change replies with `StaleEpoch`.
 
 use super::QuorumClient;
-use super::attempt::{AttemptError, REPLY_NOT_STORED, forward_timeout, reply_not_stored};
+use super::attempt::{AttemptError, forward_timeout, reply_not_stored};
 use super::timestamps::{TimestampFields, Timestamps};
 use crate::peers::{Peer, PeerError, PeerResult};
 use crate::ring_state::InstalledRing;
@@ -158,18 +158,13 @@ fn is_outcome_unknown(response: &PeerResult) -> bool {
 
 fn uncertain_error(response: PeerResult, peer: &Peer) -> AttemptError {
     let reason = match response {
-        Ok(reply::Result::Failure(failure)) if is_reply_not_stored(&failure) => {
+        Ok(reply::Result::Failure(failure)) if failure.reply_not_stored() => {
             return AttemptError::ReplyNotStored;
         }
         Ok(reply::Result::Failure(failure)) => failure.message,
         _ => format!("{} (no response; it may have executed the request)", peer.name()),
     };
     RequestError::Uncertain(reason).into()
-}
-
-fn is_reply_not_stored(failure: &Failure) -> bool {
-    // Nodes of version 0.10.0 and earlier send only the text.
-    failure.reply_not_stored.unwrap_or_else(|| failure.message.contains(REPLY_NOT_STORED))
 }
 
 /// Sets the fields that tell the receiver which timestamp it may give a write (`Coordinate`) or a transaction (`Transact`).
@@ -210,7 +205,7 @@ pub(crate) fn error_from_failure(failure: Failure) -> RequestError {
 pub(crate) fn to_failure(error: &RequestError) -> Failure {
     let code = failure_code(error).into();
     let message = error.to_string();
-    Failure { code, message, not_applied: false, reply_not_stored: Some(false) }
+    Failure { code, message, ..annulus_proto::previous::failure() }
 }
 
 /// Like [`to_failure`], for [`AttemptError::ReplyNotStored`].
@@ -244,15 +239,6 @@ pub(crate) fn decode_required_acks(required_acks: u32) -> Option<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn reply_that_was_not_stored_is_recognized_by_its_text_only_between_versions() {
-        let sent = reply_not_stored_failure();
-        assert!(sent.message.contains("the reply was not stored"), "older senders look for this text");
-        assert!(is_reply_not_stored(&Failure { reply_not_stored: None, ..sent.clone() }));
-        assert!(!is_reply_not_stored(&to_failure(&RequestError::Uncertain(sent.message.clone()))));
-        assert!(is_reply_not_stored(&Failure { message: String::new(), ..sent }));
-    }
 
     /// These errors promise the client that nothing was written. They must not turn into the catch-all `Storage`, which makes no
     /// such promise.

@@ -65,12 +65,7 @@ impl QuorumClient {
     /// Requests or renews a lease on the hash slots whose reads this node would send to the grantor. The grantor compares checksums
     /// for the slots that are not leased yet.
     fn request_lease(self: &Arc<Self>, grantor: Arc<Peer>) {
-        // Version 0.4.0 and earlier do not understand this request. `hello` returns the capabilities from a peer's handshake.
-        let Some(peers_up) =
-            self.peers_up_if_all_support_leases().filter(|_| grantor.hello().supports_read_leases)
-        else {
-            return;
-        };
+        let peers_up = self.peers.all().iter().filter(|peer| peer.is_up()).count();
         let quorum = self.clone();
         tokio::spawn(async move {
             let replica = &quorum.replica;
@@ -132,13 +127,6 @@ impl QuorumClient {
             .collect()
     }
 
-    /// Returns the number of reachable peers, or `None` if one of them runs a release without read leases. Such a peer could
-    /// acknowledge a write that the holder lacks, after storing a hint for the holder on another node.
-    fn peers_up_if_all_support_leases(&self) -> Option<usize> {
-        let mut up = self.peers.all().into_iter().filter(|peer| peer.is_up());
-        up.try_fold(0, |count, peer| peer.hello().supports_read_leases.then_some(count + 1))
-    }
-
     /// Grants a lease, provided that the holder is reachable for a later revocation. The reply lists the requested slots whose data
     /// differs on this node. If the request is refused, the reply has no lease ID.
     pub async fn grant_lease(&self, request: &GrantLease) -> ReadLease {
@@ -155,7 +143,6 @@ impl QuorumClient {
         self.limits.read_leases.then_some(())?;
         // A lease for an unreachable holder would block writes.
         self.peers.by_node_id(*holder).filter(|peer| peer.is_up())?;
-        self.peers_up_if_all_support_leases()?;
         let slot = |slot: &u32| u16::try_from(*slot).ok().filter(|slot| *slot < SLOTS);
         let slots = slots.iter().map(slot).collect::<Option<Vec<u16>>>()?;
         let is_same = |(slot, checksum): &(u16, u64)| replica.is_slot_in_sync(*slot, *checksum);
@@ -170,24 +157,6 @@ impl QuorumClient {
         self.ring.with_current(|installed| installed.view.epoch() == *epoch).filter(|is_current| *is_current)?;
         let different = different.into_iter().chain(same.into_iter().filter(|slot| !is_same(slot)));
         Some(ReadLease { id: Some(id), different: different.map(|(slot, _)| slot.into()).collect() })
-    }
-
-    /// Returns the nodes to which this node has granted a lease on a slot. Call it after storing a write. The write need not wait for
-    /// a holder that is registered later, because that holder's checksum is compared against data that includes the write.
-    ///
-    /// A write coordinator of version 0.4.0 or earlier does not wait for lease holders. In that case, `coordinator_awaits_holders` is
-    /// false, and this method revokes the leases and returns no nodes.
-    pub(crate) async fn lease_holders_after_write(
-        &self,
-        slot: u16,
-        coordinator_awaits_holders: bool,
-    ) -> Vec<NodeId> {
-        let lease_holders = self.replica.read_leases.holders(slot, Instant::now());
-        if coordinator_awaits_holders || lease_holders.is_empty() {
-            return lease_holders;
-        }
-        Box::pin(self.revoke_leases(slot, /* exempt_holder */ None)).await;
-        Vec::new()
     }
 
     /// Returns the nodes to which this node has granted a lease on any of these slots.

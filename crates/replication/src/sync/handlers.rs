@@ -6,8 +6,8 @@
 use super::packed::Packer;
 use super::pull::{CALL_TIMEOUT, Puller, THROTTLED};
 use super::span::{Span, check_placement_epoch, combined_checksum};
-use crate::peers::{FRAME_BYTES_MAX, read_error_status};
-use crate::replica::{storage_key, token_and_key};
+use crate::peers::read_error_status;
+use crate::replica::token_and_key;
 use crate::ring_state::{InstalledRing, RingState};
 use crate::storage::{Engine, Keyspace, Purpose, ScanRange};
 use annulus_proto::uuid_from;
@@ -24,8 +24,6 @@ use tonic::Status;
 const SCANNED_BYTES_MAX: usize = 8 << 20;
 /// Bytes counted for each scanned item in addition to its key and object.
 const ITEM_OVERHEAD_BYTES: usize = 128;
-/// Maximum size of an object in a page for version 0.9.0 or earlier. It leaves room for the page's other items.
-const SMALL_REPLY_OBJECT_BYTES_MAX: usize = FRAME_BYTES_MAX - SCANNED_BYTES_MAX;
 
 /// Compares checksums. The sender has split each span into equal parts, with one checksum for each. Returns the indexes of the
 /// parts in which this node has data that differs from the sender's, counted across all spans.
@@ -95,12 +93,10 @@ pub async fn serve_pull(puller: &Puller, request: PullRequest) -> Result<PullRep
         replica.committer().barrier().await?;
     }
     let bytes_max = request.bytes_max.min(limits.sending.page_bytes());
-    let object_bytes_max = if request.accepts_large_reply { usize::MAX } else { SMALL_REPLY_OBJECT_BYTES_MAX };
-    let cursor = request.after.clone();
     let read = move |engine: &dyn Engine| {
         let packer = Packer::new(bytes_max);
         let last_key = Vec::new();
-        let mut page = PageBuilder { packer, scanned_bytes: 0, last_key, object_bytes_max, has_omitted: false };
+        let mut page = PageBuilder { packer, scanned_bytes: 0, last_key };
         for range in &request.ranges {
             if page.add(engine, range, &request.after)? {
                 return Ok((page, true));
@@ -116,16 +112,7 @@ pub async fn serve_pull(puller: &Puller, request: PullRequest) -> Result<PullRep
     limits.sending.consume(page.packer.bytes() as u64);
     record_taken(page.packer.bytes() as u64);
     let (packed, checksum) = page.packer.finish();
-    let after = match (page.has_omitted, more) {
-        (true, _) if packed.is_empty() => {
-            return Err(Status::out_of_range("an object is too large for this version; upgrade the node"));
-        }
-        // An object was omitted as too large, so the pull must not complete. Return the cursor unchanged. The
-        // sender merges the other items, and then fails because the cursor has not advanced.
-        (true, _) => cursor.max(storage_key(Token(0), &[])),
-        (false, true) => page.last_key.into(),
-        (false, false) => Bytes::new(),
-    };
+    let after = if more { page.last_key.into() } else { Bytes::new() };
     Ok(PullReply { packed, checksum, after })
 }
 
@@ -137,9 +124,6 @@ struct PageBuilder {
     scanned_bytes: usize,
     /// Storage key of the last scanned item.
     last_key: Vec<u8>,
-    object_bytes_max: usize,
-    /// Whether the sender lacks an object above `object_bytes_max`.
-    has_omitted: bool,
 }
 
 impl PageBuilder {
@@ -165,10 +149,6 @@ impl PageBuilder {
             }
             let sender_has_item =
                 !sender_hashes.is_empty() && sender_hashes.binary_search(&item_hash(storage_key, object)).is_ok();
-            if !sender_has_item && object.len() > self.object_bytes_max {
-                self.has_omitted = true;
-                return ControlFlow::Continue(());
-            }
             self.scanned_bytes += storage_key.len() + object.len() + ITEM_OVERHEAD_BYTES;
             self.last_key.clear();
             self.last_key.extend_from_slice(storage_key);
@@ -197,10 +177,8 @@ pub fn serve_take(puller: &Puller, request: TakeRequest) -> BoxFuture<'_, Result
         let sender = uuid_from("sender", &sender)?;
         let sender = installed.view.ring().member_by_incarnation(sender).map(|member| member.index);
         let sender = sender.ok_or_else(|| Status::failed_precondition("the sender is not a member"))?;
-        let span = match span {
-            Some(span) => Span::from_request(&installed, &span)?,
-            None => Span::of_partition(&installed.view, partition),
-        };
+        let span = span.ok_or_else(|| Status::invalid_argument("the span is missing"))?;
+        let span = Span::from_request(&installed, &span)?;
         let pulled = puller.pull(&installed.view, vec![span], sender, Purpose::Rebalancing, |_progress| {}).await;
         pulled.map(|()| TakeReply {}).map_err(|error| match error.is_disk_full() {
             true => Status::resource_exhausted(error.to_string()),

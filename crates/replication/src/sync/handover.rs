@@ -40,8 +40,7 @@ const TURN_MAX: Duration = Duration::from_secs(5);
 /// Maximum number of spans that are being deleted concurrently.
 const DELETIONS_MAX: usize = 4;
 /// Maximum number of spans in a partition. Below this limit, a span has about as much data as the rate limit
-/// allows per second. The limit is needed because a replica of version 0.8.0 pulls the stale values of the whole
-/// partition for each span.
+/// allows per second.
 const SPANS_MAX: u64 = 16;
 /// How long a leaving node waits for each further replica once it has enough confirmations. Anti-entropy repairs a slower one.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(2);

@@ -187,7 +187,6 @@ impl HintedHandoff {
 
     /// Sends the hint's object to all its [`receivers`], or else to a quorum. If that fails, the hint remains for a later pass.
     async fn deliver(&self, installed: &InstalledRing, target: Uuid, hint: &StoredHint) -> Handoff {
-        let hint = &without_lost_overwrites(hint);
         let mut stored = Vec::new();
         let mut is_complete = true;
         let receivers = receivers(installed, target, hint);
@@ -283,13 +282,6 @@ impl HintedHandoff {
             _ => Err(Refusal::Other),
         }
     }
-}
-
-/// Prunes a hint that version 0.9.0 or earlier has stored, which may be too large for a receiver of such a version.
-fn without_lost_overwrites(hint: &StoredHint) -> StoredHint {
-    let pruned = Object::decode(hint.object.clone()).map(Object::without_lost_overwrites).ok();
-    let pruned = pruned.filter(|pruned| pruned.encoded_len() < hint.object.len());
-    StoredHint { object: pruned.map_or_else(|| hint.object.clone(), |pruned| pruned.encode()), ..hint.clone() }
 }
 
 /// Returns the time of the latest write in the hint's object, in milliseconds since 1970.

@@ -17,8 +17,8 @@ use crate::peers::{CallError, Peers, call};
 use crate::replica::{OperationGuard, Replica, ReplicaError, token_and_key};
 use crate::ring_state::RingState;
 use crate::storage::{EngineError, Purpose, StorageError};
-use annulus_proto::uuid_bytes;
 use annulus_proto::v1::{CompareRequest, ItemRange, PullRequest, peer_client::PeerClient};
+use annulus_proto::{previous, uuid_bytes};
 use bytes::Bytes;
 use dynamo::preference::MemberIndex;
 use dynamo::ring::RingView;
@@ -362,7 +362,7 @@ impl<'a> Session<'a> {
                 ranges: ranges.clone(),
                 after: after.clone(),
                 bytes_max,
-                accepts_large_reply: true,
+                ..previous::pull_request()
             };
             // The guard delays the garbage collection of tombstones until the page is merged. Otherwise an old value in the page
             // could resurrect a deleted key.

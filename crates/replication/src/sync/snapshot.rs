@@ -199,11 +199,11 @@ impl Snapshots {
         let held = held_until.map_or(Duration::ZERO, |until| until - arrived);
         let flushed_until = self.retained.lock().get(&id).map(|retained| retained.snapshot.flushed_until.clone());
         Ok(SnapshotReply {
-            supports_hold: true,
             held_us: held.as_micros().try_into().unwrap_or(0),
             hint_targets: self.replica.hints.targets().into_iter().map(uuid_bytes).collect(),
             now_ms: self.replica.clock.now_ms(),
             flushed_until: flushed_until.unwrap_or_default(),
+            ..annulus_proto::previous::snapshot_reply()
         })
     }
 

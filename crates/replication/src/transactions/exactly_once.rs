@@ -1,8 +1,8 @@
 //! Executes a forwarded transaction exactly once, even if the slot's leader fails. `dynamo::transaction::Receipts` has the rules.
 //!
 //! The [sender](super::sender) gives the transaction an ID, and resends it if the outcome is unknown. The leader looks for the
-//! transaction's *receipt* before it executes the transaction, and stores one with the writes. Below data level 6 there are no
-//! receipts, so nothing is resent. At every level, a leader refuses a request for which no client waits any more.
+//! transaction's *receipt* before it executes the transaction, and stores one with the writes. A leader refuses a request
+//! for which no client waits any more.
 
 use super::Transactions;
 use super::leaders::next_hop;

@@ -134,10 +134,7 @@ impl<'a> Round<'a> {
         for &member in members.iter().filter(|&&member| me != Some(member)) {
             let omits_previous = shortening.is_some_and(|how| how.presumed_current.contains(&member));
             let request = match &message {
-                Message::AcceptIfCopiesMatch(proposal, keys)
-                    if (omits_previous || patched.is_some())
-                        && quorum.peers.by_index(member).is_some_and(|peer| peer.hello().supports_patches) =>
-                {
+                Message::AcceptIfCopiesMatch(proposal, keys) if omits_previous || patched.is_some() => {
                     let items = patched.unwrap_or(&proposal.items);
                     let encoded = if omits_previous { &mut without_previous } else { &mut with_previous };
                     encoded.get_or_insert_with(|| self.encode_shortened(proposal, keys, items, omits_previous))

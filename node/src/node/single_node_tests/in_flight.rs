@@ -7,8 +7,9 @@
 //! key with that value.
 
 use super::{TIMEOUT, TestNode, is_stored, object};
+use annulus_proto::PROTOCOL;
 use annulus_proto::v1::{
-    Failure, Found, Frame, Hello, Reply, Request, StaleEpoch, Standing, Stored, found, reply, request::Operation,
+    Failure, Found, Frame, Hello, ReadLease, Reply, Request, StaleEpoch, Stored, found, reply, request::Operation,
 };
 use annulus_redis::broker::events::KeyEvent;
 use annulus_redis::broker::{Mailbox, Subscription};
@@ -35,22 +36,22 @@ const MAILBOX_BYTES: usize = 1000;
 /// Returns a mock peer's response, given the request and the peer's number.
 pub(super) type Responder = Arc<dyn Fn(Request, u128) -> BoxFuture<'static, reply::Result> + Send + Sync>;
 
-/// Returns a connector that starts a mock peer for each connection. A peer's number is the port in its address.
-pub(super) fn mock_peers(hello: Hello, responder: Responder) -> Connector {
-    mock_peers_with_standing(hello, Standing::default(), responder)
+/// Returns the handshake of a peer of this release.
+pub(super) fn current_hello() -> Hello {
+    Hello { protocol: PROTOCOL, ..Hello::default() }
 }
 
-/// Like [`mock_peers`], for peers that report this standing.
-pub(super) fn mock_peers_with_standing(hello: Hello, standing: Standing, responder: Responder) -> Connector {
+/// Returns a connector that starts a mock peer for each connection. A peer's number is the port in its address.
+pub(super) fn mock_peers(hello: Hello, responder: Responder) -> Connector {
     Arc::new(move |address: String| {
         let (node_end, peer_end) = tokio::io::duplex(1 << 16);
         let peer: u128 = address.rsplit(':').next().unwrap().parse().unwrap();
-        tokio::spawn(run_mock_peer(peer_end, peer, hello.clone(), standing.clone(), responder.clone()));
+        tokio::spawn(run_mock_peer(peer_end, peer, hello.clone(), responder.clone()));
         Box::pin(async { Ok(BoxedIo::new(node_end)) })
     })
 }
 
-async fn run_mock_peer(io: DuplexStream, peer: u128, hello: Hello, standing: Standing, responder: Responder) {
+async fn run_mock_peer(io: DuplexStream, peer: u128, hello: Hello, responder: Responder) {
     let (mut reader, mut writer) = split(io);
     let (frames, mut outgoing) = mpsc::unbounded_channel::<Frame>();
     tokio::spawn(async move {
@@ -69,14 +70,8 @@ async fn run_mock_peer(io: DuplexStream, peer: u128, hello: Hello, standing: Sta
     });
     let bytes = |uuid: Uuid| Bytes::copy_from_slice(uuid.as_bytes());
     let incarnation = bytes(Uuid::from_u128(peer));
-    let hello = Hello {
-        cluster: bytes(Uuid::nil()),
-        incarnation,
-        supports_wait_queues: true,
-        supports_keyspace_events: true,
-        ..hello
-    };
-    let _ = frames.send(Frame { hello: Some(hello), standing: Some(standing), ..Frame::default() });
+    let hello = Hello { cluster: bytes(Uuid::nil()), incarnation, ..hello };
+    let _ = frames.send(Frame { hello: Some(hello), ..Frame::default() });
     // Skip the 8-byte preface of the stream.
     let _ = reader.read_u64().await;
     while let Ok(length) = reader.read_u32().await {
@@ -125,9 +120,13 @@ pub(super) async fn with_gated_peers() -> (TestNode, Arc<Semaphore>) {
     (with_responder(Arc::new(responder)).await, response_permits)
 }
 
-/// Like `with_hello`, with the default handshake. The peers therefore appear to run an earlier release, which lacks newer features.
+/// Like `with_hello`, with peers of this release. They refuse read leases, and pass all other requests to `responder`.
 pub(super) async fn with_responder(responder: Responder) -> TestNode {
-    with_hello(Hello::default(), responder).await
+    let without_leases: Responder = Arc::new(move |request: Request, peer| match request.operation {
+        Some(Operation::GrantLease(_)) => Box::pin(async { reply::Result::Lease(ReadLease::default()) }),
+        _ => responder(request, peer),
+    });
+    with_hello(current_hello(), without_leases).await
 }
 
 /// Returns a node that stores the key `"key"`. Its peers send `hello` as their handshake, and respond with `responder`.
@@ -235,7 +234,7 @@ async fn reordered_announcements_lose_no_subscription() {
         timeout(TIMEOUT, node.dispatcher.announce_listeners()).await.unwrap();
     }
     let receiver = TestNode::start(mock_peers(
-        Hello::default(),
+        current_hello(),
         Arc::new(|request, peer| Box::pin(async move { default_response(&request, peer) })),
     ))
     .await;
@@ -259,8 +258,7 @@ async fn replicas_know_of_tracking_clients_after_the_announcement() {
         log.lock().extend(matches!(request.operation, Some(Operation::SubscribeToChanges(_))).then_some(peer));
         Box::pin(async move { default_response(&request, peer) }) as BoxFuture<'static, _>
     };
-    let node =
-        with_hello(Hello { supports_change_subscriptions: true, ..Hello::default() }, Arc::new(responder)).await;
+    let node = with_responder(Arc::new(responder)).await;
     let mailbox = Arc::new(Mailbox::new(MAILBOX_BYTES));
     // An empty list of prefixes tracks all keys.
     node.parts.broker.enable_broadcast_tracking(&[], Vec::new(), &mailbox);

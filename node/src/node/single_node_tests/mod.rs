@@ -9,10 +9,10 @@ mod in_flight;
 mod invariants;
 mod leaving;
 mod moved;
-mod older_peers;
 mod omitted;
 #[path = "../../../tests/multi_node/panics.rs"]
 mod panics;
+mod previous_release;
 mod read_leases;
 mod retries;
 mod scan;
@@ -234,8 +234,8 @@ impl TestNode {
             id: 1,
             key: key.into(),
             placement_epoch: self.view.epoch(),
-            supports_lease_holders: true,
             operation: Some(operation),
+            ..Request::default()
         })
     }
 

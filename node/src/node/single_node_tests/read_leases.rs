@@ -7,13 +7,13 @@
 //!
 //! `led_key` returns a key whose first replica is node 1, which may therefore hold a lease for it.
 
-use super::in_flight::{Responder, connect_to_peers, default_response, mock_peers};
+use super::in_flight::{Responder, connect_to_peers, current_hello, default_response, mock_peers};
 use super::{TIMEOUT, TestNode, is_stored, object, paxos_request, wait_until};
 use crate::config::Limits;
 use crate::node::{Resources, control_service, overlays};
 use annulus_proto::v1::control_server::Control;
 use annulus_proto::v1::{
-    Found, GrantLease, Hello, ReadLease, Request, RevokeLeases, StatusRequest, Stored, reply, request::Operation,
+    Found, GrantLease, ReadLease, Request, RevokeLeases, StatusRequest, Stored, reply, request::Operation,
 };
 use annulus_redis::store::{Causality, CommandStore, Consistency, KeyValue, Write};
 use annulus_replication::peers::StallMeter;
@@ -37,16 +37,11 @@ const LEASE_VALIDITY: Duration = Duration::from_millis(300);
 /// The requests that the replica's peers have received.
 type RequestLog = Arc<Mutex<Vec<Operation>>>;
 
-/// The handshake of a peer that supports leases.
-fn hello_with_leases() -> Hello {
-    Hello { supports_read_leases: true, ..Hello::default() }
-}
-
-/// Starts a replica whose mock peers send `hello` as their handshake, and answer requests with `responder`.
+/// Starts a replica whose mock peers answer requests with `responder`.
 ///
 /// The replica commits writes in a task, not in a thread, because the paused clock would jump ahead while the test waited for a
 /// thread.
-async fn start_replica(hello: Hello, responder: Responder) -> TestNode {
+async fn start_replica(responder: Responder) -> TestNode {
     let resources = |engine: Arc<dyn Engine>, limits: &Limits| {
         let (random_seed, commit_time) = (1, Duration::from_millis(1));
         let (overlays, actor_ids) = (overlays(limits), ActorIds::open(engine.clone(), random_seed).unwrap());
@@ -64,7 +59,7 @@ async fn start_replica(hello: Hello, responder: Responder) -> TestNode {
             tls: None,
         }
     };
-    connect_to_peers(TestNode::start_with(mock_peers(hello, responder), resources).await).await
+    connect_to_peers(TestNode::start_with(mock_peers(current_hello(), responder), resources).await).await
 }
 
 /// Starts a replica whose peers have the same data and grant it leases. `HOLDER` never acknowledges a plain write, and the other
@@ -87,7 +82,7 @@ async fn start_with_leases() -> (TestNode, RequestLog) {
             }
         })
     });
-    (start_replica(hello_with_leases(), responder).await, requests)
+    (start_replica(responder).await, requests)
 }
 
 /// Returns the response to a read or lease request from a peer that has the same data.
@@ -119,7 +114,7 @@ async fn start_with_slow_writes() -> (TestNode, RequestLog, watch::Sender<bool>)
                 .unwrap_or_else(|| default_response(&request, from))
         })
     });
-    (start_replica(hello_with_leases(), responder).await, requests, release_writes)
+    (start_replica(responder).await, requests, release_writes)
 }
 
 /// Returns whether the replica reads a key without querying another replica.
@@ -191,29 +186,6 @@ async fn keys_are_read_locally_while_the_lease_is_valid() {
     assert!(reads_locally(&node, other, &requests).await);
 }
 
-#[tokio::test(start_paused = true)]
-async fn no_leases_while_a_node_of_an_earlier_release_is_reachable() {
-    let requests = RequestLog::default();
-    let log = requests.clone();
-    let responder: Responder = Arc::new(move |request: Request, from| {
-        log.lock().extend(request.operation.clone());
-        Box::pin(async move { default_response(&request, from) })
-    });
-    let node = start_replica(Hello::default(), responder).await;
-    for _ in 0..3 {
-        assert!(!reads_locally(&node, node.led_key(), &requests).await);
-        // Longer than the 200 ms between lease renewals.
-        tokio::time::sleep(Duration::from_millis(210)).await;
-    }
-    assert!(
-        requests.lock().iter().all(|operation| matches!(operation, Operation::Read(_))),
-        "{:?}",
-        requests.lock()
-    );
-    let empty_slot_checksum = 0;
-    assert_eq!(grant_lease(&node, "key", empty_slot_checksum).await, ReadLease::default(), "no lease is granted");
-}
-
 /// A node with a full disk accepts neither hints nor repairs. If it read locally, it would keep returning values that both other
 /// replicas have replaced.
 #[tokio::test(start_paused = true)]
@@ -248,25 +220,18 @@ async fn write_is_acknowledged_once_the_holder_has_it_or_the_lease_is_revoked() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn stored_reply_names_lease_holders_or_waits_until_there_are_none() {
+async fn stored_reply_names_lease_holders_until_their_leases_are_revoked() {
     let (node, requests) = start_with_leases().await;
-    let (key, slot) = (Bytes::from_static(b"key"), slot(b"key"));
-    let placement_epoch = node.view.epoch();
     assert!(grants_lease_on(&node, "key").await);
     // Stores an object in which `value` has overwritten an earlier "value".
-    let store = |supports_lease_holders, value| {
-        let operation = Some(Operation::Store(object(&["value", value])));
-        node.send(Request { id: 1, key: key.clone(), placement_epoch, supports_lease_holders, operation })
-    };
-    let (current_coordinator, old_coordinator) = (true, false);
+    let store = |value| node.request_for_key("key", Operation::Store(object(&["value", value])));
     assert_eq!(
-        store(current_coordinator, "new").await,
+        store("new").await,
         reply::Result::Stored(Stored { lease_holders: vec![HOLDER], ..Stored::default() })
     );
-    // A coordinator of version 0.4.0 ignores `lease_holders`, so before replying, the replica tells the holder to drop its lease.
-    assert_eq!(store(old_coordinator, "newer").await, reply::Result::Stored(Stored::default()));
-    assert!(requests.lock().contains(&Operation::DropLease(slot.into())), "{:?}", requests.lock());
-    assert_eq!(store(current_coordinator, "newest").await, reply::Result::Stored(Stored::default()));
+    assert!(is_stored(&node.request_for_key("key", Operation::RevokeLeases(RevokeLeases {})).await));
+    assert!(requests.lock().contains(&Operation::DropLease(slot(b"key").into())), "{:?}", requests.lock());
+    assert_eq!(store("newer").await, reply::Result::Stored(Stored::default()));
 }
 
 #[tokio::test(start_paused = true)]

@@ -87,7 +87,7 @@ struct MemberStats {
     moved_bytes: u64,
     disk_free: u64,
     disk_total: u64,
-    /// Client requests since the member started. `None` before version 0.8.0.
+    /// Client requests since the member started.
     requests: Option<u64>,
     /// A histogram of their durations, without blocking commands.
     latency_buckets: Vec<u64>,

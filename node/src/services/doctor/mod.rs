@@ -20,7 +20,7 @@ use annulus_redis::hot_keys::{Busiest, ExpensiveRequests, HotKeys, Sender};
 use annulus_redis::store::Viewer;
 use annulus_replication::peers::Peers;
 use annulus_replication::ring_state::RingState;
-use diagnosis::{Absence, Evidence, HotKey};
+use diagnosis::{Evidence, HotKey};
 use history::History;
 use std::sync::Arc;
 use std::time::Duration;
@@ -83,7 +83,7 @@ impl Doctor {
             return evidence.clone();
         }
         let request = Operation::GetFigures(GetFigures {});
-        let replies = self.peers.broadcast_to(&request, |peer| peer.hello().supports_figures);
+        let replies = self.peers.broadcast(&request);
         let (own, replies) = tokio::join!(self.own_figures(), replies);
         let of_peers = replies.into_iter().filter_map(|reply| match reply {
             reply::Result::Figures(figures) => Some(*figures),
@@ -93,10 +93,7 @@ impl Doctor {
         // The length comes first, so that `demo-10` follows `demo-9`.
         nodes.sort_by_key(|node| (node.name.len(), node.name.clone()));
         let absent = self.peers.all().into_iter().filter(|peer| nodes.iter().all(|node| node.name != peer.name()));
-        let absent = absent.filter(|peer| self.serves_partitions(peer.name())).map(|peer| {
-            let is_too_old = peer.is_up() && !peer.hello().supports_figures;
-            (peer.name().to_owned(), if is_too_old { Absence::EarlierRelease } else { Absence::NoResponse })
-        });
+        let absent = absent.filter(|peer| self.serves_partitions(peer.name())).map(|peer| peer.name().to_owned());
         let evidence = Evidence { absent: absent.collect(), nodes, ..Evidence::default() };
         cached.insert((Instant::now(), evidence)).1.clone()
     }

@@ -1,7 +1,7 @@
 //! Tells the other nodes which events this node's clients want. A node that has served writes without knowing of a subscription reports
 //! a gap, which disconnects the subscribers.
 
-use super::{KeyspaceEvents, legacy};
+use super::KeyspaceEvents;
 use crate::services::pubsub::OUTAGE_MAX;
 use annulus_proto::v1::{Listeners, Stored, reply, request::Operation};
 use annulus_proto::{FieldError, uuid_bytes, uuid_from};
@@ -87,9 +87,6 @@ impl KeyspaceEvents {
     /// cluster-wide setting, which is read from `store`. Returns the members that have not acknowledged the announcement.
     async fn send_announcement(&self, store: &dyn KeyValue) -> Vec<Uuid> {
         self.load_classes(store).await;
-        if !legacy::all_peers_support_events(&self.peers) {
-            return Vec::new();
-        }
         let listeners = &self.listeners();
         let peers = self.peers.all();
         self.record(self.ring.incarnation(), listeners.clone());
@@ -137,7 +134,7 @@ impl KeyspaceEvents {
     /// Asks the other nodes for their subscriptions. A node does this before it serves its first client.
     pub(crate) async fn learn_subscriptions(&self) {
         let request = Operation::GetListeners(uuid_bytes(self.ring.incarnation()));
-        for reply in self.peers.broadcast_to(&request, |peer| peer.hello().supports_debts).await {
+        for reply in self.peers.broadcast(&request).await {
             if let reply::Result::Listeners(listeners) = reply {
                 let _ = self.handle_listeners(Listeners { is_renewal: false, ..*listeners });
             }

@@ -57,7 +57,7 @@ pub(super) fn gap_of(kind: &Kind) -> Gap {
             expired.keys.iter().fold(0, |all, key| all | database_bit(Database::of_key(&key.key))),
         ),
         Kind::EventsLostIn(databases) => Gap::of_events(*databases),
-        Kind::EventsLost(_) | Kind::End(_) | Kind::Barrier(_) => Gap::of_notifications(),
+        Kind::End(_) | Kind::Barrier(_) => Gap::of_notifications(),
     }
 }
 

@@ -25,7 +25,7 @@ enum Obstacle {
 }
 
 impl PubSub {
-    /// Lets the subscribers of sidecars continue on other nodes, if all nodes support that and no message can be missing.
+    /// Lets the subscribers of sidecars continue on other nodes, if no message can be missing.
     pub(crate) async fn prepare_handover(&self) {
         if !self.broker.may_have_movable_subscribers() {
             return;
@@ -55,14 +55,12 @@ impl PubSub {
     }
 
     async fn prepare_peer(&self, peer: &Arc<Peer>, run: u64, deadline: Instant) -> Result<(), Obstacle> {
-        if peer.hello().supports_debts {
-            let no_key = Bytes::new();
-            let request = peer.request(no_key, NO_PLACEMENT_EPOCH, Operation::PrepareHandover(self.own_run(run)));
-            if let Ok(Ok(reply::Result::Stored(_))) = timeout_at(deadline, request).await {
-                return Ok(());
-            }
+        let no_key = Bytes::new();
+        let request = peer.request(no_key, NO_PLACEMENT_EPOCH, Operation::PrepareHandover(self.own_run(run)));
+        match timeout_at(deadline, request).await {
+            Ok(Ok(reply::Result::Stored(_))) => Ok(()),
+            _ => Err(Obstacle::Unconfirmed(peer.name().to_owned())),
         }
-        Err(Obstacle::Unconfirmed(peer.name().to_owned()))
     }
 
     /// Checks that the members that are down have no messages that this node lacks.
@@ -81,7 +79,7 @@ impl PubSub {
     pub(crate) async fn finish_handover(&self) {
         if self.leaving.lock().remove(&self.ring.incarnation()).is_some() {
             let request = Operation::FinishHandover(self.own_run(self.ring.run()));
-            self.peers.broadcast_to(&request, |peer| peer.hello().supports_leaving_runs).await;
+            self.peers.broadcast(&request).await;
         }
     }
 
@@ -112,19 +110,16 @@ impl PubSub {
         }
     }
 
-    /// Records that a leaving run keeps counting its subscribers while they move. Does nothing unless all nodes
-    /// support this, because a node without support would count those subscribers a second time.
+    /// Records that a leaving run keeps counting its subscribers while they move.
     fn record_leaving(&self, node: Uuid, run: u64) {
-        if self.peers.all().iter().all(|peer| peer.hello().supports_leaving_runs) {
-            self.leaving.lock().insert(node, run);
-        }
+        self.leaving.lock().insert(node, run);
     }
 
     /// Returns the runs that count their moving subscribers for a message or a query that starts now. Forgets those that are gone.
     pub(super) fn leaving_runs(&self) -> Vec<u64> {
         let mut leaving = self.leaving.lock();
         leaving.retain(|node, run| {
-            let is_running = |peer: Arc<Peer>| peer.is_up() && peer.hello().run == *run;
+            let is_running = |peer: Arc<Peer>| peer.is_up() && peer.run() == *run;
             *node == self.ring.incarnation() || self.peers.by_incarnation(*node).is_some_and(is_running)
         });
         leaving.values().copied().collect()

@@ -28,7 +28,7 @@ pub(super) struct Inbox {
     run: u64,
     /// The number of the next entry of that run.
     pub(super) next: u64,
-    /// Whether the run has announced its end. Also true for a sender of version 0.8.0 or earlier, which never does.
+    /// Whether the run has announced its end.
     pub(super) has_ended: bool,
     /// `latest` is the run that doubts concern, and `previous` is the run before it. A new run becomes `latest`
     /// with its first batch, or at once if there is a gap before it.
@@ -94,8 +94,7 @@ impl Inbox {
     /// start of the new run may be missing. Returns that start time in this case.
     pub(super) fn open(&mut self, hello: &Hello, stream: CancellationToken) -> Option<Instant> {
         let started = before_now(hello.uptime_ms);
-        let is_same_run = hello.run == self.run && hello.run != 0;
-        let is_known = is_same_run || self.start_run(hello.run, started);
+        let is_known = hello.run == self.run || self.start_run(hello.run, started);
         self.stream = Some(stream);
         self.cut_off_since = None;
         self.outage = Outage::Unexamined;
@@ -105,8 +104,7 @@ impl Inbox {
     /// Switches to a new run, and raises a doubt unless the run just before it has announced its end. Returns
     /// `false` if no witness can say which debts the earlier runs have left.
     fn start_run(&mut self, run: u64, started: Instant) -> bool {
-        let is_legacy = run == 0;
-        let is_next = is_legacy || starts_in(run) == starts_in(self.latest.run) + 1;
+        let is_next = starts_in(run) == starts_in(self.latest.run) + 1;
         let has_witnessed = self.latest.run != 0;
         let skips_runs = has_witnessed && starts_in(run) > starts_in(self.latest.run) + 1;
         let is_known = (is_next || skips_runs) && self.doubt.is_none();
@@ -116,12 +114,12 @@ impl Inbox {
             let was_cleared = doubt.was_cleared && !skips_runs;
             self.doubt = Some(Doubt { next_run: run, until: started, was_cleared, ..doubt });
         }
-        if is_legacy || !is_known {
+        if !is_known {
             self.witness(run);
         }
         self.run = run;
         self.next = 0;
-        self.has_ended = is_legacy;
+        self.has_ended = false;
         self.published_at = None;
         is_known
     }

@@ -3,9 +3,9 @@
 //! A large message is first *offered* without its payload. The receiver decides at that point of the sequence whether it needs the
 //! payload, so a new subscription needs no announcement.
 
+use super::OUTAGE_MAX;
 use super::backlog::{Backlog, Batch};
 use super::debts::Debts;
-use super::{OUTAGE_MAX, legacy};
 use annulus_proto::v1::messages::{Entry, entry::Kind};
 use annulus_proto::v1::{Messages, Publish, Statement, reply, request::Operation};
 use annulus_replication::peers::{NO_PLACEMENT_EPOCH, Peer, PeerError, Peers};
@@ -88,19 +88,14 @@ impl Sender {
     }
 
     fn lacks_statement(&self, peer: &Peer) -> bool {
-        self.stated != (peer.hello().run, self.ledger.debts.borrow().version())
+        self.stated != (peer.run(), self.ledger.debts.borrow().version())
     }
 
     async fn send_batch(&mut self, peer: &Arc<Peer>) -> Result<(), PeerError> {
         let batch = self.outbox.backlog.lock().next_batch();
-        let peer_run = peer.hello().run;
+        let peer_run = peer.run();
         let statement = self.lacks_statement(peer).then(|| self.ledger.debts.borrow().statement());
-        let counts = match peer_run {
-            0 => legacy::send_each(peer, &batch.entries).await?,
-            _ => self.exchange(peer, &batch, statement.as_ref()).await?,
-        };
-        // A member of an earlier release ignores the statement. It still counts as a witness, because it never
-        // testifies that a node had no debts.
+        let counts = self.exchange(peer, &batch, statement.as_ref()).await?;
         if let Some(Statement { version, .. }) = statement {
             self.stated = (peer_run, version);
             self.ledger.witnessed_version.send_modify(|witnessed| *witnessed = version.max(*witnessed));
@@ -137,10 +132,9 @@ impl Sender {
         let send = |has_offers: bool| {
             let entries = batch.entries.iter().map(|(kind, queued_at)| Entry {
                 age_ms: age_ms(queued_at),
-                kind: Some(match (has_offers.then(|| self.to_offer(kind)).flatten(), &**kind) {
-                    (Some(message), _) => Kind::Offer(Publish { payload: Bytes::new(), ..message.clone() }),
-                    (_, Kind::EventsLostIn(_)) if !peer.hello().supports_debts => Kind::EventsLost(true),
-                    (_, kind) => kind.clone(),
+                kind: Some(match has_offers.then(|| self.to_offer(kind)).flatten() {
+                    Some(message) => Kind::Offer(Publish { payload: Bytes::new(), ..message.clone() }),
+                    None => Kind::clone(kind),
                 }),
             });
             let gap = batch.gap.as_ref().map(|(gap, until)| (gap.to_bytes(), age_ms(until)));

@@ -6,7 +6,6 @@
 
 use super::QuorumRead;
 use crate::peers::Outage;
-use annulus_proto::uuid_bytes;
 use annulus_proto::v1::{ReadHint, reply, request::Operation};
 use bytes::Bytes;
 use dynamo::preference::MemberIndex;
@@ -35,7 +34,7 @@ impl QuorumRead {
         for replica in missing {
             while !self.machine.lock().has_quorum() {
                 let Some(fallback) = fallbacks.next().filter(|_| !self.has_timed_out()) else { return false };
-                if let Some(object) = self.read_hint(fallback, replica).await {
+                if let Some(object) = self.read_hint(fallback).await {
                     self.machine.lock().handle(Event::HintRead(replica, object));
                     break;
                 }
@@ -45,18 +44,15 @@ impl QuorumRead {
     }
 
     /// Returns the hints that `fallback` stores for the key. Returns empty bytes if the fallback has no hint, and
-    /// `None` if it cannot be read. A fallback of version 0.9.0 or earlier returns only the hint for the `target`
-    /// replica.
-    async fn read_hint(&self, fallback: MemberIndex, target: MemberIndex) -> Option<Bytes> {
+    /// `None` if it cannot be read.
+    async fn read_hint(&self, fallback: MemberIndex) -> Option<Bytes> {
         let quorum = &self.quorum;
         let key_read = &self.key_read;
-        // Hints are stored under their target's incarnation: the ID of its data directory.
-        let incarnation = self.installed.view.member(target)?.incarnation;
         if self.installed.me == Some(fallback) {
             return quorum.replica.hints.read_merged(key_read.token, &key_read.key).await.ok();
         }
         let peer = quorum.peers.by_index(fallback).filter(|peer| peer.is_up())?;
-        let operation = Operation::ReadHint(ReadHint { incarnation: uuid_bytes(incarnation) });
+        let operation = Operation::ReadHint(ReadHint {});
         // The placement epoch is the version of the key's replica list.
         let mut response = pin!(peer.request(key_read.key.clone(), key_read.placement_epoch, operation));
         loop {

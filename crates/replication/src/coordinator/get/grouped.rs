@@ -149,8 +149,7 @@ impl Group<'_> {
         }
         self.queries.iter().position(|query| query.member == member).or_else(|| {
             let peer = self.quorum.peers.by_index(member).filter(|peer| peer.is_up())?;
-            let expects_lease =
-                peer.supports_groups() && self.quorum.lease_predictor.predicts_lease(member, self.started);
+            let expects_lease = self.quorum.lease_predictor.predicts_lease(member, self.started);
             self.queries.push(Query { member, peer, expects_lease, read: Read::default(), keys: SmallVec::new() });
             Some(self.queries.len() - 1)
         })

@@ -72,9 +72,7 @@ impl Coordinator {
             replica.timestamper.transaction_write_context(placeholder_actor(), &mut replica.clock.stopped(), None);
         // Use the requester's time. The requester also uses it for the expiry of the objects that it fetches, and
         // its clients must not see a key expire at two different times.
-        if *now_ms > 0 {
-            write_context.now_ms = *now_ms;
-        }
+        write_context.now_ms = *now_ms;
         let snapshot = Snapshot { objects, slot: Some(slot(key)), write_context };
         let is_slow = bytes > SMALL_BYTES_MAX || (has_pages && replica.reader().is_slow());
         let reply = Box::pin(self.transactions.programs.run_read(command, snapshot, is_slow)).await?;

@@ -10,11 +10,12 @@ use super::caller::PeerClock;
 use super::health::{PeerHealth, SUSPECTED_AFTER};
 use super::invalid_request;
 use super::measurements::{LARGE_FRAME_BYTES, Measurements};
-use super::operations::{has_prompt_reply, is_supported, is_write, request_bytes};
+use super::operations::{has_prompt_reply, is_write, request_bytes};
 use super::pending::{NOTICE_ID, OutstandingBytes, PeerResult, Pending, PendingRequests};
 use super::probe::Probe;
 use crate::net;
 use crate::replica::NodeId;
+use annulus_proto::previous;
 use annulus_proto::v1::{Hello, Read, Reply, Request, Standing, request::Operation};
 use annulus_store::config::Limits;
 use annulus_store::histogram::Histogram;
@@ -76,8 +77,8 @@ pub struct Peer {
     has_stream: AtomicBool,
     /// Why the last attempt to open a stream has failed. `None` once one has succeeded.
     pub(super) connect_error: parking_lot::Mutex<Option<String>>,
-    /// The peer's handshake on the most recent stream.
-    hello: parking_lot::Mutex<Hello>,
+    /// The peer's run on the most recent stream. `None` until the first handshake.
+    run: parking_lot::Mutex<Option<u64>>,
     /// Whether the peer is shutting down. It replies to outstanding requests, and is sent no new ones.
     leaving: AtomicBool,
     /// Whether a long frame is arriving from the peer.
@@ -119,7 +120,7 @@ impl Peer {
             bulk: OnceCell::new(),
             has_stream: AtomicBool::new(false),
             connect_error: parking_lot::Mutex::default(),
-            hello: parking_lot::Mutex::default(),
+            run: parking_lot::Mutex::default(),
             leaving: AtomicBool::new(false),
             is_sending_parts: AtomicBool::new(false),
             health: PeerHealth::new(),
@@ -202,15 +203,16 @@ impl Peer {
         self.is_responsive() || (self.is_up() && has_backlog())
     }
 
-    /// Returns the peer's capabilities, from its handshake on the most recent stream.
+    /// Whether this process has ever had a stream to the peer.
     #[must_use]
-    pub fn hello(&self) -> Hello {
-        self.hello.lock().clone()
+    pub fn has_connected(&self) -> bool {
+        self.run.lock().is_some()
     }
 
-    /// Returns the `supports_groups` flag of the peer's handshake, without copying the whole handshake.
-    pub(crate) fn supports_groups(&self) -> bool {
-        self.hello.lock().supports_groups
+    /// Returns the ID of the peer's process on the most recent stream, or zero if there has been no stream.
+    #[must_use]
+    pub fn run(&self) -> u64 {
+        self.run.lock().unwrap_or(0)
     }
 
     /// Returns the failure detector for the peer.
@@ -302,7 +304,7 @@ impl Peer {
     /// Sends a request without waiting. `on_reply` is called with the reply, or with an error if the stream closes first. The
     /// callback must be fast.
     ///
-    /// If the peer's handshake lacks the flag that the operation needs, the request is not sent, and the reply is a failure.
+    /// If the peer's release does not know the operation, the request is not sent, and the reply is a failure.
     ///
     /// # Errors
     /// Fails with a [`PeerError`] if the request was not sent. `on_reply` is then never called.
@@ -317,8 +319,7 @@ impl Peer {
             return Err(PeerError::Down);
         }
         // The ID is assigned below, by `push`.
-        let request =
-            Request { id: 0, key, placement_epoch, supports_lease_holders: true, operation: Some(operation) };
+        let request = Request { id: 0, key, placement_epoch, operation: Some(operation), ..previous::request() };
         // A *prompt* reply is one that a healthy peer sends quickly, because it does not have to wait for other nodes.
         let is_prompt = has_prompt_reply(&request);
         // Writes leave some of the capacity to reads and Pub/Sub, which a peer with a slow disk can still serve.
@@ -336,10 +337,7 @@ impl Peer {
 
     /// Sends a small message that needs no reply, and may be lost.
     pub(crate) fn notify(self: &Arc<Self>, placement_epoch: u64, operation: Operation) {
-        if !self.supports_groups() {
-            let no_key = Bytes::new();
-            let _ = self.send(no_key, placement_epoch, operation, drop);
-        } else if self.accepts_requests() {
+        if self.accepts_requests() {
             let notice =
                 Request { id: NOTICE_ID, placement_epoch, operation: Some(operation), ..Request::default() };
             self.pending.push_notice(notice, self.requests_max);
@@ -367,10 +365,11 @@ impl Peer {
     }
 
     /// Removes the requests that the peer does not support according to its handshake, `hello`, and fails them as
-    /// an older node would. This check cannot be made when a request is queued: the request may wait for a new
+    /// the peer would. This check cannot be made when a request is queued: the request may wait for a new
     /// stream, and the peer may have restarted with another version by then.
     fn reject_unsupported(&self, requests: &mut Vec<Request>, hello: &Hello) {
-        for request in requests.extract_if(.., |request| !is_supported(request, hello)) {
+        let is_unknown = |operation: &Operation| !previous::understands(hello, operation);
+        for request in requests.extract_if(.., |request| request.operation.as_ref().is_some_and(is_unknown)) {
             // A notice expects no reply, so it has no entry in `pending` to fail.
             let Some(Pending { is_prompt, on_reply, _reservation, .. }) = self.pending.take(request.id) else {
                 continue;

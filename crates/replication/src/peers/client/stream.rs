@@ -6,10 +6,12 @@
 use super::{Peer, PeerError};
 use crate::net::BoxedIo;
 use crate::peers::Peers;
-use crate::peers::frames::{FrameError, FrameReader, FrameWriter, Received, handshake_frame, ring_frame};
-use crate::peers::health::{HEARTBEAT_INTERVAL, IdleMode, IdleTimeout};
-use annulus_proto::uuid_from;
+use crate::peers::frames::{
+    FrameError, FrameReader, FrameWriter, Received, UnsupportedRelease, handshake_frame, ring_frame,
+};
+use crate::peers::health::{HEARTBEAT_INTERVAL, IDLE_HEARTBEAT_INTERVAL, IdleTimeout};
 use annulus_proto::v1::{Frame, Hello, Standing};
+use annulus_proto::{previous, uuid_from};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -79,6 +81,8 @@ enum StreamError {
     OtherIncarnation(Uuid),
     #[error("the handshake is missing")]
     NoHello,
+    #[error(transparent)]
+    Unsupported(#[from] UnsupportedRelease),
     #[error("the peer stopped responding")]
     Silent,
     #[error("the stream ended")]
@@ -101,10 +105,10 @@ struct Stream {
 /// Runs one stream, from connecting until it closes.
 async fn run_stream(peer: &Arc<Peer>, peers: &Arc<Peers>) -> Result<(), StreamError> {
     let Stream { mut incoming, outgoing, hello, standing, epochs } = open_or_fail_queued(peer, peers).await?;
-    let idle_mode = IdleMode::for_peer(hello.supports_slow_heartbeats);
-    *peer.hello.lock() = hello.clone();
+    *peer.run.lock() = Some(hello.run);
     *peer.connect_error.lock() = None;
-    peer.health.record_connect(idle_mode);
+    // Do not reset the failure detector, which may already count requests that are queued for this stream.
+    peer.health.record_message();
     peer.probe.record_response();
     peer.has_stream.store(true, Ordering::Release);
     peers.set_standing(peer, standing);
@@ -115,8 +119,8 @@ async fn run_stream(peer: &Arc<Peer>, peers: &Arc<Peers>) -> Result<(), StreamEr
     // Run both directions in one task. A queued request then also wakes `receive_frames`, whose timeout depends on
     // whether a reply is outstanding.
     tokio::select! {
-        ended = send_frames(peer, peers, outgoing, &hello, idle_mode, epochs, ring_wanted) => ended,
-        ended = receive_frames(peer, peers, &mut incoming, idle_mode, &ring_wanted_tx) => ended,
+        ended = send_frames(peer, peers, outgoing, &hello, epochs, ring_wanted) => ended,
+        ended = receive_frames(peer, peers, &mut incoming, &ring_wanted_tx) => ended,
     }
 }
 
@@ -152,12 +156,14 @@ async fn handshake(peer: &Peer, peers: &Peers, io: BoxedIo) -> Result<Stream, St
     let first = incoming.next().await?.ok_or(StreamError::Ended)?;
     peer.clock.restart(&first);
     let hello = first.hello.ok_or(StreamError::NoHello)?;
-    incoming.negotiate(&hello);
-    outgoing.negotiate(&hello);
     let incarnation = uuid_from("incarnation", &hello.incarnation).map_err(|_| StreamError::NoHello)?;
     if incarnation != peer.incarnation {
         return Err(StreamError::OtherIncarnation(incarnation));
     }
+    if !previous::is_supported_hello(&hello) {
+        return Err(UnsupportedRelease.into());
+    }
+    incoming.allow_large_frames();
     // `flushed` reports when databases were emptied by `FLUSHDB` or `FLUSHALL`.
     peers.record_flushes(&first.flushed).await;
     peer.delay_ms.store(first.delay_ms, Ordering::Relaxed);
@@ -169,11 +175,10 @@ async fn send_frames<W: AsyncWrite + Unpin>(
     peers: &Peers,
     mut outgoing: FrameWriter<W>,
     hello: &Hello,
-    idle_mode: IdleMode,
     mut epochs: watch::Receiver<u64>,
     mut ring_wanted: mpsc::Receiver<()>,
 ) -> Result<(), StreamError> {
-    let mut heartbeats = peers.ticker.ticks(HEARTBEAT_INTERVAL, idle_mode.heartbeat_interval());
+    let mut heartbeats = peers.ticker.ticks(HEARTBEAT_INTERVAL, IDLE_HEARTBEAT_INTERVAL);
     loop {
         let mut frame = Frame::default();
         tokio::select! {
@@ -206,10 +211,9 @@ async fn receive_frames<R: AsyncRead + Unpin>(
     peer: &Peer,
     peers: &Arc<Peers>,
     incoming: &mut FrameReader<R>,
-    idle_mode: IdleMode,
     ring_wanted: &mpsc::Sender<()>,
 ) -> Result<(), StreamError> {
-    let mut idle_timeout = IdleTimeout::new(idle_mode);
+    let mut idle_timeout = IdleTimeout::new();
     loop {
         let received = tokio::select! {
             biased;

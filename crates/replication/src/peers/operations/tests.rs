@@ -1,44 +1,34 @@
-//! Compares what each operation needs with what the earlier releases support.
+//! Compares the peer protocol with what the previous release supports.
 
 use super::*;
 use crate::peers::frames::PREFACE;
+use annulus_proto::previous;
+use annulus_proto::v1::Hello;
 use prost::encoding::{WireType, encode_key};
 
 const PROTOCOL: &str = include_str!("../../../../proto/proto/annulus/v1/peer.proto");
-const RELEASES: &str = include_str!("../../../../../tests/released/peer_protocol.txt");
-const UPGRADE_GUIDE: &str = include_str!("../../../../../docs/upgrade.md");
+const RELEASED: &str = include_str!("../../../../../tests/released/peer_protocol.txt");
 
-/// What the nodes of a release support.
-#[derive(Clone, Default)]
-struct Release {
-    version: &'static str,
-    level_max: u32,
-    operations: Vec<&'static str>,
-    hello: Hello,
+/// Returns the words on the line of `peer_protocol.txt` that has this label.
+fn released(label: &str) -> Vec<&'static str> {
+    let line = RELEASED.lines().find_map(|line| line.strip_prefix(label)?.strip_prefix(':'));
+    line.unwrap().split_whitespace().collect()
 }
 
-fn releases() -> Vec<Release> {
-    let mut release = Release::default();
-    let mut releases = Vec::new();
-    for line in RELEASES.lines().filter(|line| !line.starts_with('#')) {
-        let columns: Vec<&str> = line.split('|').map(str::trim).collect();
-        let [version, level_max, operations, flags] = columns[..] else { panic!("invalid line: {line}") };
-        release.version = version;
-        release.level_max = level_max.parse().unwrap();
-        release.operations.extend(operations.split_whitespace());
-        for flag in flags.split_whitespace() {
-            let (_, encoded) = fields("message Hello {").find(|(name, _)| *name == flag).unwrap();
-            release.hello.merge(&encoded[..]).unwrap();
-        }
-        releases.push(release.clone());
+/// Returns the handshake of the previous release, without the fields that identify a node.
+fn released_hello() -> Hello {
+    let mut hello = Hello::default();
+    for field in released("hello") {
+        let (_, encoded) = fields("message Hello {").find(|(name, _)| *name == field).unwrap();
+        hello.merge(&encoded[..]).unwrap();
     }
-    releases
+    hello
 }
 
 /// Returns the fields of a block in `peer.proto`. Each comes with the encoding of a message in which only that field is set.
 fn fields(opening: &str) -> impl Iterator<Item = (&'static str, Vec<u8>)> {
     let lines = PROTOCOL.split_once(opening).unwrap().1.lines().map(str::trim).take_while(|line| *line != "}");
-    lines.filter(|line| !line.is_empty() && !line.starts_with("//")).map(|line| {
+    lines.filter(|line| !line.is_empty() && !line.starts_with("//") && !line.starts_with("reserved")).map(|line| {
         let words: Vec<&str> = line.split([' ', ';']).collect();
         let [field_type, name, "=", number, ..] = words[..] else { panic!("not a field: {line}") };
         let (wire_type, value): (_, &[u8]) = match field_type {
@@ -54,33 +44,24 @@ fn fields(opening: &str) -> impl Iterator<Item = (&'static str, Vec<u8>)> {
 }
 
 #[test]
-fn operation_is_sent_to_exactly_the_releases_that_support_it() {
-    let releases = releases();
-    for (name, encoded) in fields("oneof operation {") {
-        let request = Request::decode(&encoded[..]).unwrap();
-        for Release { version, level_max, operations, hello } in &releases {
-            let is_sent = match describe(request.operation.as_ref().unwrap()).needs {
-                Needs::DataLevel(level) => level <= *level_max,
-                Needs::Nothing | Needs::Flag(_) => is_supported(&request, hello),
-            };
-            if operations.contains(&name) {
-                assert!(is_sent, "version {version} supports `{name}`, but would no longer receive it");
-            } else {
-                assert!(
-                    !is_sent,
-                    "`{name}` would be sent to version {version}: make it need a new flag of `Hello`"
-                );
-            }
-        }
-    }
+fn previous_release_is_recorded() {
+    assert_eq!(released("version"), [previous::VERSION], "update tests/released/peer_protocol.txt");
 }
 
 #[test]
-fn every_release_that_can_share_a_ring_is_recorded() {
-    let releases = releases();
-    for row in UPGRADE_GUIDE.lines().filter(|line| line.ends_with("| yes |")) {
-        let is_recorded = releases.iter().any(|release| row.starts_with(&format!("| {} |", release.version)));
-        assert!(is_recorded, "add this release to tests/released/peer_protocol.txt: {row}");
+fn previous_release_is_accepted_and_receives_all_its_flags() {
+    assert!(previous::is_supported_hello(&released_hello()));
+    assert_eq!(previous::hello(), released_hello());
+}
+
+#[test]
+fn previous_release_is_sent_exactly_the_operations_that_it_knows() {
+    let hello = released_hello();
+    let known = released("operations");
+    for (name, encoded) in fields("oneof operation {") {
+        let operation = Request::decode(&encoded[..]).unwrap().operation.unwrap();
+        let is_sent = previous::understands(&hello, &operation);
+        assert_eq!(is_sent, known.contains(&name), "`previous::understands` is wrong about `{name}`");
     }
 }
 

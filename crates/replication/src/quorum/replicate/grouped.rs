@@ -76,12 +76,12 @@ impl Groups {
         true
     }
 
-    /// Returns `None` if the member is down, or does not support groups.
+    /// Returns `None` if the member is down.
     fn group_of(&mut self, member: MemberIndex, peers: &Peers) -> Option<&mut Group> {
         if let Some(index) = self.groups.iter().position(|group| group.member == member) {
             return self.groups.get_mut(index);
         }
-        let peer = peers.by_index(member).filter(|peer| peer.is_up() && peer.supports_groups())?;
+        let peer = peers.by_index(member).filter(|peer| peer.is_up())?;
         let items = Vec::with_capacity(self.writes);
         self.groups.push(Group { member, peer, items, replications: Vec::with_capacity(self.writes) });
         self.groups.last_mut()

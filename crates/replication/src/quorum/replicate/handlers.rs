@@ -9,17 +9,16 @@ use annulus_proto::v1::{Replies, Reply, StoreAll, Stored, reply, store_all::Item
 use dynamo::hlc::Hlc;
 use futures::future::BoxFuture;
 use std::sync::Arc;
+use tokio::time::Instant;
 
 impl QuorumClient {
     /// Stores one object. The reply lists the nodes that hold a read lease from this node, so that the coordinator can wait for them.
-    /// An older coordinator does not wait (`supports_lease_holders` is false), so this node revokes the leases instead.
     pub fn handle_store(
         self: Arc<Self>,
         installed: Arc<InstalledRing>,
         item: Item,
-        supports_lease_holders: bool,
     ) -> BoxFuture<'static, Handled> {
-        Box::pin(async move { self.store(&installed, item, supports_lease_holders).await })
+        Box::pin(async move { self.store(&installed, item).await })
     }
 
     /// Stores several objects, each of which succeeds or fails on its own.
@@ -30,10 +29,7 @@ impl QuorumClient {
     ) -> BoxFuture<'static, Handled> {
         Box::pin(async move {
             self.replica.data.prefetch(items.iter().map(|item| &item.key)).await;
-            let mut results = join_mostly_ready(
-                items.into_iter().map(|item| self.store(&installed, item, /* supports_lease_holders */ true)),
-            )
-            .await;
+            let mut results = join_mostly_ready(items.into_iter().map(|item| self.store(&installed, item))).await;
             let have_one_reply = results.windows(2).all(|pair| match pair {
                 [Handled::Storing(commit, ack), Handled::Storing(next, next_ack)] => {
                     commit.shares_commit_with(next) && ack == next_ack
@@ -57,7 +53,7 @@ impl QuorumClient {
         })
     }
 
-    async fn store(&self, installed: &InstalledRing, item: Item, supports_lease_holders: bool) -> Handled {
+    async fn store(&self, installed: &InstalledRing, item: Item) -> Handled {
         let key = &item.key;
         let placement_epoch = item.placement_epoch;
         if let Err(error) = self.limits.check_key(key) {
@@ -72,7 +68,9 @@ impl QuorumClient {
         // The key may have a value from a clock that was ahead. Report that value's timestamp, so that the coordinator can retry
         // with a later timestamp.
         let Hlc(future_timestamp) = self.replica.future_timestamp(token, key, placement_epoch).unwrap_or_default();
-        let lease_holders = self.lease_holders_after_write(token.slot(), supports_lease_holders).await;
+        // The write need not wait for a holder that is registered later, because that holder's checksum is compared against data
+        // that includes the write.
+        let lease_holders = self.replica.read_leases.holders(token.slot(), Instant::now());
         let is_claimed = self.replica.is_claimed(token, key);
         reply_when_durable(durable, Stored { lease_holders, future_timestamp, is_claimed })
     }

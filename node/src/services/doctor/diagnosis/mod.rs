@@ -39,17 +39,10 @@ pub(super) struct Evidence {
     /// The nodes that have reported.
     pub(super) nodes: Vec<Figures>,
     /// The names of the other members.
-    pub(super) absent: Vec<(String, Absence)>,
+    pub(super) absent: Vec<String>,
     /// The most expensive first. A key or sender that the reader may not see is empty.
     pub(super) expensive: Vec<ExpensiveRequests>,
     pub(super) hottest_key: Option<HotKey>,
-}
-
-/// Why a member has not reported.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Absence {
-    NoResponse,
-    EarlierRelease,
 }
 
 /// The key with the most requests.
@@ -137,7 +130,7 @@ impl<'a> Case<'a> {
     }
 
     fn summary(&self) -> String {
-        let Evidence { nodes, absent, .. } = self.evidence;
+        let nodes = &self.evidence.nodes;
         let seconds = nodes.iter().map(|node| node.period_ms.div_ceil(1000)).max().unwrap_or(0);
         let served = format!("In the last {seconds} s, {} served", counted(nodes.len() as u64, "node"));
         let requests = counted(self.requests.count(), "request");
@@ -163,12 +156,6 @@ impl<'a> Case<'a> {
             sentences.push(String::from(
                 "The figures cannot tell the cause. SLOWLOG GET lists the slow requests of a node.",
             ));
-        }
-        let earlier = absent.iter().filter(|(_, absence)| *absence == Absence::EarlierRelease);
-        let earlier = Vec::from_iter(earlier.map(|(name, _)| name.as_str()));
-        if !earlier.is_empty() {
-            sentences
-                .push(format!("There are no figures from the earlier release on {}.", wording::list(&earlier)));
         }
         sentences.join(" ")
     }

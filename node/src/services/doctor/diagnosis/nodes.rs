@@ -1,7 +1,7 @@
 //! The rules about the process, the disk and the load of nodes.
 
 use super::wording::{self, counted, names, percent, time};
-use super::{Absence, Case, SLOW, SLOW_COUNT_MIN, SLOW_SHARE_MIN};
+use super::{Case, SLOW, SLOW_COUNT_MIN, SLOW_SHARE_MIN};
 use crate::services::doctor::durations::Distribution;
 use annulus_proto::v1::Figures;
 use std::time::Duration;
@@ -24,8 +24,7 @@ const CROWDED_FACTOR: u64 = 2;
 
 impl Case<'_> {
     pub(super) fn find_silent_nodes(&mut self) {
-        let silent = self.evidence.absent.iter().filter(|(_, absence)| *absence == Absence::NoResponse);
-        let silent = Vec::from_iter(silent.map(|(name, _)| name.as_str()));
+        let silent = Vec::from_iter(self.evidence.absent.iter().map(String::as_str));
         if !silent.is_empty() {
             self.findings.push(format!(
                 "No response from {}. A node that is down, hangs or is cut off delays requests until the others notice it. \

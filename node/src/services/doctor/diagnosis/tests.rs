@@ -219,11 +219,10 @@ fn client_with_a_slow_or_lossy_network_is_compared_with_the_others() {
 }
 
 #[test]
-fn silent_node_is_a_finding_but_an_earlier_release_is_not() {
+fn silent_node_is_a_finding() {
     let mut evidence = healthy();
-    evidence.absent = vec![("kv-3".into(), Absence::EarlierRelease), ("kv-4".into(), Absence::NoResponse)];
+    evidence.absent = vec!["kv-4".into()];
     assert_findings(&evidence, &["No response from kv-4."]);
-    assert!(diagnose(&evidence).summary.ends_with("no figures from the earlier release on kv-3."));
 }
 
 #[test]
