@@ -28,8 +28,8 @@ pub async fn backup(kubernetes: &Kubernetes, cluster: &str, name: Option<&str>) 
     Ok(format!("backup {} is complete: {}{message}", job.name.as_deref().unwrap_or_default(), format_totals(&job)))
 }
 
-/// Formats the result of a successful restore Job. Older operators report success even if it has skipped keys without permission.
-fn format_restore(job: &JobStatus, from: &str, allow_skipped_keys: bool) -> anyhow::Result<String> {
+/// Formats the result of a successful restore Job.
+fn format_restore(job: &JobStatus, from: &str) -> String {
     let count_clause = |count: Option<i64>, description: &str| match count {
         Some(keys @ 1..) => format!("; {keys} {description}"),
         _ => String::new(),
@@ -39,13 +39,7 @@ fn format_restore(job: &JobStatus, from: &str, allow_skipped_keys: bool) -> anyh
     // Prefer the name that the Job reports, because `from` may be just a directory or end in `latest`.
     let name = job.name.as_deref().filter(|name| !name.is_empty()).unwrap_or(from);
     let expired = count_clause(Some(job.plan.iter().map(|counts| counts.expired).sum()), "had expired since");
-    let summary = format!("restored from {name}: {}{kept}{expired}{skipped}", format_totals(job));
-    if skipped.is_empty() {
-        return Ok(format!("{summary}{}", format_remarks(job)));
-    }
-    let details = job.message.as_deref().unwrap_or("the log of the Job's pod lists them");
-    ensure!(allow_skipped_keys, "{summary}\n{details}");
-    Ok(format!("{summary}\n{details}"))
+    format!("restored from {name}: {}{kept}{expired}{skipped}{}", format_totals(job), format_remarks(job))
 }
 
 /// Formats the plan of a restore as a table, if the Job has reported one.
@@ -203,7 +197,7 @@ pub fn format_archive(status: &KeyValueClusterStatus) -> Option<String> {
 }
 
 /// Formats the newest window of an archive.
-pub fn format_window<T: Display>(window: Option<(T, T)>) -> String {
+fn format_window<T: Display>(window: Option<(T, T)>) -> String {
     match window {
         Some((from, up_to)) => format!("restorable from {from} to {up_to}"),
         None => "no recovery point yet".to_owned(),
@@ -217,33 +211,34 @@ fn format_totals(job: &JobStatus) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use annulus_operator::build::Command;
 
     #[test]
-    fn restore_that_skipped_keys_fails_unless_that_is_allowed() {
+    fn restore_lists_the_keys_that_it_has_skipped() {
         let job: JobStatus =
             serde_json::from_value(json!({"keys": 7, "skipped": 1, "message": "skipped 1: key \"large\""}))
                 .unwrap();
-        assert!(format_restore(&job, "latest", false).unwrap_err().to_string().contains("\"large\""));
-        assert!(format_restore(&job, "latest", true).unwrap().contains("\"large\""));
-        assert!(format_restore(&JobStatus { skipped: Some(0), message: None, ..job }, "latest", false).is_ok());
+        let expected = "restored from latest: 7 keys, 0 bytes; 1 could not be restored\nskipped 1: key \"large\"";
+        assert_eq!(format_restore(&job, "latest"), expected);
     }
 
     #[test]
-    fn restore_request_has_new_fields_only_if_their_flags_are_set() {
+    fn flags_of_a_restore_become_a_request_that_the_operator_accepts() {
         let request = |flags: &str| {
             let words = ["annulus", "restore", "demo"].into_iter().chain(flags.split_whitespace());
             match <crate::Arguments as clap::Parser>::try_parse_from(words).ok()?.command {
-                crate::Command::Restore(arguments) => Some(arguments.request()["restore"].clone()),
+                crate::Command::Restore(arguments) => Some(serde_json::from_value(arguments.request()).unwrap()),
                 _ => None,
             }
         };
-        assert_eq!(request("--keys a*"), Some(json!({"from": "latest", "secretName": null, "keys": "a*"})));
+        let restore = |fields: Value| serde_json::from_value::<Command>(json!({"restore": fields})).unwrap();
+        assert_eq!(request("--keys a*"), Some(restore(json!({"from": "latest", "keys": "a*"}))));
         assert_eq!(
             request("--until 2026-03-01T13:00:00.123+01:00 --database 8,9 --dry-run"),
-            Some(json!({
-                "from": "_archive", "secretName": null, "keys": "*",
+            Some(restore(json!({
+                "from": "_archive", "keys": "*",
                 "until": "2026-03-01T12:00:00.123Z", "databases": [8, 9], "dryRun": true,
-            }))
+            })))
         );
         for flags in ["", "--dry-run", "--database 16", "--until 2026-03-01T12:00:00"] {
             assert_eq!(request(flags), None, "{flags}");

@@ -18,7 +18,7 @@ struct Diagnosis {
 /// Returns the findings of `LATENCY DOCTOR`. Returns nothing if the caller may not reach a node, or none responds.
 pub async fn explain(kubernetes: &Kubernetes, cluster: &str) -> String {
     let request = Request { cluster, user: None, path: "/ui/doctor.json", timeout: TIMEOUT };
-    let Ok(Some(Diagnosis { findings, summary })) = request.send(kubernetes).await else { return String::new() };
+    let Ok(Diagnosis { findings, summary }) = request.send(kubernetes).await else { return String::new() };
     let findings = String::from_iter(findings.iter().map(|finding| format!("\n  - {finding}")));
     format!("\n\nLatency: {summary}{findings}")
 }

@@ -1,6 +1,6 @@
 //! The `backups` command. Its Job prints one JSON line for each archive and each RDB backup, and this module reads them from its log.
 
-use crate::backups::{check_success, format_window, read_log, run_request};
+use crate::backups::{check_success, read_log, run_request};
 use crate::cluster::Kubernetes;
 use serde_json::{Value, json};
 use std::fmt::Write;
@@ -29,13 +29,8 @@ pub struct Arguments {
 
 /// Prints the backups and archives. If the Job fails, for example because it has found damage, prints what it has listed.
 pub async fn list(kubernetes: &Kubernetes, arguments: &Arguments) -> anyhow::Result<()> {
-    let mut command = json!({"backups": {"at": arguments.at, "secretName": arguments.secret_name}});
-    for (field, is_set) in [("archives", arguments.archives), ("check", arguments.check)] {
-        // Sent only if set, because older operators reject unknown fields.
-        if is_set {
-            command["backups"][field] = json!(true);
-        }
-    }
+    let Arguments { at, secret_name, archives, check, .. } = arguments;
+    let command = json!({"backups": {"at": at, "secretName": secret_name, "archives": archives, "check": check}});
     let job = run_request(kubernetes, &arguments.name, &command).await?;
     let listing = read_log(kubernetes, &job, |phase| phase == format!("{:?}", job.phase))
         .await
@@ -84,9 +79,8 @@ fn format_archive(archive: &Value) -> String {
     if let Some(at) = archive["lostAt"].as_str() {
         let _ = write!(text, "\n  unconfirmed data loss, detected at {at}");
     }
-    // Version 0.7.0 lists only the newest window, in other fields.
     if elements(archive, "windows").next().is_none() {
-        let _ = write!(text, "\n  {}", format_window(archive["from"].as_str().zip(archive["upTo"].as_str())));
+        text.push_str("\n  no recovery point yet");
     }
     for window in elements(archive, "windows") {
         let keys =
@@ -163,7 +157,7 @@ mod tests {
         ]);
         let current =
             json!({"archive": "a", "cluster": "c", "windows": windows, "damaged": ["segment 9 is missing"]});
-        let of_earlier_release = json!({"archive": "b", "cluster": "d", "from": "T0", "upTo": "T1"});
+        let just_started = json!({"archive": "b", "cluster": "d", "windows": []});
         let expected = "\
 _archive/a of cluster c
   restorable from T2 to T5, with about 7 keys at the end
@@ -175,7 +169,7 @@ _archive/a of cluster c
   damaged: segment 9 is missing
 
 _archive/b of cluster d
-  restorable from T0 to T1";
-        assert_eq!(format_listing(&format!("{current}\n{of_earlier_release}\n")).unwrap(), expected);
+  no recovery point yet";
+        assert_eq!(format_listing(&format!("{current}\n{just_started}\n")).unwrap(), expected);
     }
 }

@@ -24,16 +24,15 @@ pub struct Request<'a> {
 }
 
 impl Request<'_> {
-    /// Returns the response, or `None` if the node's release lacks the path.
-    pub async fn send<T: DeserializeOwned>(&self, kubernetes: &Kubernetes) -> anyhow::Result<Option<T>> {
+    /// Returns the node's response.
+    pub async fn send<T: DeserializeOwned>(&self, kubernetes: &Kubernetes) -> anyhow::Result<T> {
         let credentials = self.credentials(kubernetes).await?;
         let response = tokio::time::timeout(self.timeout, self.fetch(kubernetes, &credentials)).await;
         let response = response.context("the node has not responded")??;
         let (head, body) = response.split_once("\r\n\r\n").context("the node has closed the connection")?;
         match head.split(' ').nth(1) {
-            Some("200") => serde_json::from_str(body).map(Some).context("reading the node's response"),
+            Some("200") => serde_json::from_str(body).context("reading the node's response"),
             Some("401") => bail!("the node has rejected the user name or password"),
-            Some("404") => Ok(None),
             _ => bail!("unexpected response from the node: {}", head.lines().next().unwrap_or_default()),
         }
     }

@@ -2,7 +2,6 @@
 
 use crate::cluster::Kubernetes;
 use crate::node::Request;
-use anyhow::Context;
 use serde::Deserialize;
 use std::fmt::Write;
 use std::time::Duration;
@@ -25,8 +24,6 @@ struct Top {
     members: usize,
     requests: u64,
     keys: Vec<Row>,
-    /// Version 0.10.0 and earlier omit it.
-    #[serde(default)]
     expensive: Vec<ExpensiveRow>,
 }
 
@@ -55,10 +52,7 @@ struct Row {
 /// Returns the tables of the busiest keys and the most expensive requests.
 pub async fn top(kubernetes: &Kubernetes, Arguments { name, user }: &Arguments) -> anyhow::Result<String> {
     let request = Request { cluster: name, user: user.as_deref(), path: "/ui/top.json", timeout: TIMEOUT };
-    let top: Top = request
-        .send(kubernetes)
-        .await?
-        .context("the node runs a release before 0.8.0, which does not sample requests")?;
+    let top: Top = request.send(kubernetes).await?;
     Ok(format_keys(&top) + &format_expensive(&top.expensive))
 }
 

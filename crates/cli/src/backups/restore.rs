@@ -67,20 +67,17 @@ impl RestoreArguments {
     }
 
     pub(super) fn request(&self) -> Value {
-        let keys = self.keys.as_deref().unwrap_or("*");
-        let mut restore = json!({"from": self.source(), "secretName": self.secret_name, "keys": keys});
-        // These are sent only if set, because older operators reject unknown fields.
-        for (field, value) in [
-            ("until", self.until.map(|until| json!(until.to_string()))),
-            ("databases", (!self.databases.is_empty()).then(|| json!(self.databases))),
-            ("onlyMissing", self.only_missing.then_some(json!(true))),
-            ("withoutUndo", self.without_undo.then_some(json!(true))),
-            ("dryRun", self.dry_run.then_some(json!(true))),
-            ("allowSkippedKeys", self.allow_skipped_keys.then_some(json!(true))),
-        ] {
-            value.into_iter().for_each(|value| restore[field] = value);
-        }
-        json!({"restore": restore})
+        json!({"restore": {
+            "from": self.source(),
+            "secretName": self.secret_name,
+            "keys": self.keys.as_deref().unwrap_or("*"),
+            "until": self.until.map(|until| until.to_string()),
+            "databases": self.databases,
+            "onlyMissing": self.only_missing,
+            "withoutUndo": self.without_undo,
+            "dryRun": self.dry_run,
+            "allowSkippedKeys": self.allow_skipped_keys,
+        }})
     }
 }
 
@@ -127,7 +124,7 @@ async fn confirm_and_restore(
     if arguments.dry_run {
         return Ok(format!("dry run: nothing was written{}", format_remarks(&job)));
     }
-    format_restore(&job, arguments.source(), arguments.allow_skipped_keys)
+    Ok(format_restore(&job, arguments.source()))
 }
 
 /// Asks whether to execute the plan of a dry run. Clients may create further keys that it then replaces.
