@@ -483,11 +483,6 @@ fn restore_status(
     };
     let mut job = found.map_or_else(waiting_status, |found| found.status.clone());
     let previous = previous.unwrap_or_default();
-    // The Job of an older image completes even if it has skipped keys. It must not succeed once its pod's report is gone.
-    let is_same_job = (&previous.job.job, &previous.job.started_at) == (&job.job, &job.started_at);
-    if is_same_job && previous.job.phase == JobPhase::Failed && previous.job.skipped > job.skipped {
-        job = previous.job.clone();
-    }
     let wants_follow = cluster.spec.restore.as_ref().is_some_and(|restore| restore.follow);
     let is_reachable = found.and_then(|found| found.is_reachable).filter(|_| wants_follow);
     if is_reachable == Some(false) {

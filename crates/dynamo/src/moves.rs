@@ -107,7 +107,7 @@ pub struct Report {
     pub synced_bytes_per_second: Option<u64>,
     /// The total size of the partitions that the node serves.
     pub serving_bytes: u64,
-    /// The size of each partition, or zero if the node does not serve it. Empty before version 0.9.0.
+    /// The size of each partition, or zero if the node does not serve it.
     pub partition_bytes: Vec<u64>,
 }
 

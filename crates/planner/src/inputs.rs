@@ -426,8 +426,7 @@ impl Observed {
         // The node reports the size of its file system. That exceeds the volume's size if several volumes share the file system.
         let capacity_bytes =
             volume_bytes.filter(|bytes| *bytes > 0).unwrap_or(u64::MAX).min(status.disk_bytes_total);
-        // Nodes of earlier releases report no `disk_bytes_used`, so fall back to the size of their keys and values.
-        let used_bytes = if status.disk_bytes_used > 0 { status.disk_bytes_used } else { status.bytes };
+        let used_bytes = status.disk_bytes_used;
         // Detect other files on the file system. Even with the largest reserve for compaction, a node can fill two
         // fifths of a file system that it has to itself. If the node has less space, the file system is shared.
         let left_bytes =

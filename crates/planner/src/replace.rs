@@ -228,12 +228,8 @@ pub(super) fn unmet_precondition(
     }
     // Hints for the replaced member do not matter: they will be delivered to the new replicas of its partitions.
     let has_pending_hints = |pod: &&Pod| {
-        // A hint that a full node refuses may wait only if the node that stores the hint keeps it until a quorum
-        // has its write. An earlier version would deliver the hint only to its target, which might then have the
-        // only copy.
-        let may_wait = pod.serving().is_some_and(|node| node.status.keeps_refused_hints_for_quorum);
         pod.has_hints_for(|target| {
-            target != replaced.incarnation.as_bytes() && !(may_wait && observed.are_hints_refused(ring, target))
+            target != replaced.incarnation.as_bytes() && !observed.are_hints_refused(ring, target)
         })
     };
     let holder = observed.pods.iter().find(has_pending_hints).filter(|_| observed.must_deliver_hints(ring));

@@ -52,27 +52,26 @@ const JOB_NAME_ENV: &str = "ANNULUS_JOB_NAME";
 /// Environment variable with the Job's UID. If a retried pod finds a completed backup with the requested name, the UID tells it
 /// whether its own Job took that backup.
 const JOB_UID_ENV: &str = "ANNULUS_JOB_UID";
-/// Environment variable that allows a restore to delete the data of an unfinished earlier restore. It is not a command-line flag,
-/// because older images would reject an unknown flag.
+/// Environment variable that allows a restore to delete the data of an unfinished earlier restore.
 const RESTART_RESTORE_ENV: &str = "ANNULUS_RESTORE_ANEW";
-/// Environment variable that lets a restore succeed although it has skipped keys. Older images ignore it, and always succeed.
+/// Environment variable that lets a restore succeed although it has skipped keys.
 const ALLOW_SKIPPED_KEYS_ENV: &str = "ANNULUS_ALLOW_SKIPPED_KEYS";
 /// Environment variable that marks a backup as taken after data loss, so that a restore of `latest` skips it.
 const AFTER_LOSS_ENV: &str = "ANNULUS_AFTER_LOSS";
-/// Environment variable with the time of the data loss. Older releases do not mark the backups that they take after a loss, so
-/// those backups are recognized by this time.
+/// Environment variable with the time of the data loss. A backup that lacks the mark of a loss is recognized by this
+/// time.
 const LOST_AT_ENV: &str = "ANNULUS_LOST_AT";
 /// Environment variable with the name of the last backup from before the latest data loss. Retention must not delete that backup.
 const BEFORE_LOSS_ENV: &str = "ANNULUS_BEFORE_LOSS";
 /// Environment variable that makes a backup wait until the cluster is fenced, if it finds that a standby has been promoted.
 const AWAIT_FENCE_ENV: &str = "ANNULUS_AWAIT_FENCE";
-/// Environment variable with `spec.restore.discard`. Older images ignore it, and never refuse a restore because of newer data.
+/// Environment variable with `spec.restore.discard`.
 const DISCARD_ENV: &str = "ANNULUS_RESTORE_DISCARD";
 /// Environment variable with the URL of the restored cluster's own backup directory.
 const BACKUP_TO_ENV: &str = "ANNULUS_BACKUP_TO";
-/// Environment variable that makes a restore final. With older images, it always is.
+/// Environment variable that makes a restore final.
 const WITHOUT_UNDO_ENV: &str = "ANNULUS_WITHOUT_UNDO";
-/// Environment variable that adds the archives to a list of backups. Older images ignore it.
+/// Environment variable that adds the archives to a list of backups.
 const LIST_ALL_ENV: &str = "ANNULUS_LIST_ALL";
 /// Environment variable with the directory for temporary files. The pod template may set it, to use a volume of its own.
 const TEMPORARY_DIRECTORY_ENV: &str = "TMPDIR";
@@ -225,8 +224,7 @@ pub(super) fn guest_pod(
     }
 }
 
-/// Returns the settings that are passed as environment variables. An older image ignores an unknown variable,
-/// whereas it would reject an unknown flag.
+/// Returns the settings that are passed as environment variables.
 fn variables(cluster: &KeyValueCluster, task: &Task) -> Vec<EnvVar> {
     let set_to_true = |name| variable(name, "true");
     let lost_at = cluster.lost_at().map(|at| variable(LOST_AT_ENV, &at.0.to_string()));
@@ -329,20 +327,10 @@ fn container(
 /// Returns whether a Job is configured to mark its backup as taken after data loss.
 #[must_use]
 pub fn marks_data_loss(job: &Job) -> bool {
-    has_variable(job, AFTER_LOSS_ENV)
-}
-
-/// Returns whether a Job may succeed although it has skipped keys.
-#[must_use]
-pub fn allows_skipped_keys(job: &Job) -> bool {
-    has_variable(job, ALLOW_SKIPPED_KEYS_ENV)
-}
-
-fn has_variable(job: &Job, name: &str) -> bool {
     let pod = job.spec.as_ref().and_then(|spec| spec.template.spec.as_ref());
     let mut env =
         pod.into_iter().flat_map(|pod| &pod.containers).flat_map(|container| container.env.iter().flatten());
-    env.any(|variable| variable.name == name)
+    env.any(|variable| variable.name == AFTER_LOSS_ENV)
 }
 
 fn arguments(cluster: &KeyValueCluster, task: &Task, location: &Location) -> Vec<String> {

@@ -28,10 +28,7 @@ pub use credentials::{
     authority_secret_name, ca_config_map, ca_config_map_name, ca_copy, dns_names, guest_secret, guest_secret_name,
     peers_secret, peers_secret_name, token_keys,
 };
-pub use guest::{
-    GUEST_OF_LABEL, PROGRESS_PORT, RestoreTask, STALL_SECONDS, TASK_LABEL, Task, allows_skipped_keys,
-    marks_data_loss,
-};
+pub use guest::{GUEST_OF_LABEL, PROGRESS_PORT, RestoreTask, STALL_SECONDS, TASK_LABEL, Task, marks_data_loss};
 pub use jobs::{
     Command, JobPurpose, REQUEST_ANNOTATION, Request, RequestError, archiver_copy, cron_job, cron_job_name, jobs,
     request, wants_archive,

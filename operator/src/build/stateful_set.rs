@@ -296,7 +296,6 @@ fn default_seccomp_profile() -> SeccompProfile {
 fn node_container(cluster: &KeyValueCluster, defaults: &Defaults, template: &PodTemplate) -> Container {
     let mut env = vec![env_from_field("POD_NAME", "metadata.name")];
     env.extend(template.env.iter().cloned());
-    // Pass the stop delay in an environment variable, because older images would reject an unknown flag.
     env.push(EnvVar {
         name: "ANNULUS_STOP_DELAY_SECONDS".to_owned(),
         value: Some((grace_period(template) / 4).min(STOP_DELAY_SECONDS_MAX).to_string()),

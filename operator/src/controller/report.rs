@@ -100,7 +100,7 @@ pub(super) async fn report_status(
     });
     let new_status = jobs.merged_into(new_status);
     // A conflict between tenants causes an alert and a warning, but does not degrade the cluster.
-    let conflict = tenants::problem(&recorded, None).filter(TenantProblem::is_conflict);
+    let conflict = tenants::problem(&recorded).filter(TenantProblem::is_conflict);
     let conflict = conflict.map(|problem| Reason::TenantRefused { why: problem.to_string() });
     let reasons: Vec<Reason> = plan.waiting.iter().cloned().chain(conflict).collect();
     operator.metrics.record_status(&labels(cluster), &new_status, &reasons);

@@ -12,7 +12,6 @@ use crate::validate::{has_only_manual_backups, ineffective_fields, quorums};
 use crate::{build, events};
 use annulus_planner::{Reason, Volume, rebind_command};
 use annulus_proto::v1::NodeStatus;
-use dynamo::ring::DATA_LEVEL_ATOMIC;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use kube::ResourceExt;
 
@@ -371,13 +370,7 @@ fn users(input: &StatusInput<'_>) -> ConditionValue {
 
 /// The `TenantsIsolated` condition: each tenant has its own keys and channels.
 fn tenants_isolated(input: &StatusInput<'_>) -> ConditionValue {
-    // A node that supports no data level above `DATA_LEVEL_ATOMIC` runs version 0.6.0 or earlier.
-    let outdated = input
-        .observed
-        .pods
-        .iter()
-        .find(|pod| pod.serving().is_some_and(|node| node.status.level <= DATA_LEVEL_ATOMIC));
-    let problem = tenants::problem(input.cluster, outdated.map(|pod| pod.name.as_str()));
+    let problem = tenants::problem(input.cluster);
     let reason = match problem {
         None => "Isolated",
         Some(TenantProblem::Empty { .. }) => "EmptyRestriction",
@@ -386,7 +379,6 @@ fn tenants_isolated(input: &StatusInput<'_>) -> ConditionValue {
         Some(TenantProblem::Pending { .. }) => "TenantPending",
         Some(TenantProblem::Unrestricted(_)) => "UnrestrictedNamespace",
         Some(TenantProblem::Open) => "Open",
-        Some(TenantProblem::OutdatedNode(_)) => "NodesOutdated",
     };
     let message = problem
         .as_ref()

@@ -109,7 +109,7 @@ pub enum UserNotReady {
     Terminating,
     /// Nodes have not loaded the user yet.
     #[error(
-        "waiting for the nodes to load the user; if this takes more than two minutes, check that the cluster is not hibernated, and that all nodes run a release that supports KeyValueUsers"
+        "waiting for the nodes to load the user; if this takes more than two minutes, check that the cluster is not hibernated"
     )]
     Pending,
 }

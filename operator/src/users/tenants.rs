@@ -56,7 +56,7 @@ pub enum TenantProblem {
     },
     /// A new or changed entry claims a database that an existing tenant does not claim, but may have written to.
     #[error(
-        "{namespace} in spec.auth.namespaces waits for database {database}, which {holder} may be using: it has keys, a KeyValueUser names it, or a node before version 0.8.0 cannot tell; give {namespace} another database, empty this one, or list the databases of {holder} without it"
+        "{namespace} in spec.auth.namespaces waits for database {database}, which {holder} may be using: it has keys, or a KeyValueUser names it; give {namespace} another database, empty this one, or list the databases of {holder} without it"
     )]
     InUse {
         /// Name of the entry.
@@ -88,11 +88,6 @@ pub enum TenantProblem {
         "spec.auth.mode is None, so any client can access the data of all tenants without logging in; remove it"
     )]
     Open,
-    /// A node does not know tenants.
-    #[error(
-        "{0} runs version 0.6.0 or earlier, which separates the keys of tenants, but not all their channels; upgrade the nodes"
-    )]
-    OutdatedNode(String),
 }
 
 impl TenantProblem {
@@ -164,9 +159,9 @@ fn assigned_databases(cluster: &KeyValueCluster, entry: &UserNamespace) -> BTree
     DATABASES.filter(|&database| wants(entry, database) && !is_withheld(database)).collect()
 }
 
-/// Returns the most serious problem of a cluster's tenants. `outdated_pod` is a node of version 0.6.0 or earlier, if there is one.
+/// Returns the most serious problem of a cluster's tenants.
 #[must_use]
-pub fn problem(cluster: &KeyValueCluster, outdated_pod: Option<&str>) -> Option<TenantProblem> {
+pub fn problem(cluster: &KeyValueCluster) -> Option<TenantProblem> {
     let is_own = |entry: &UserNamespace| cluster.metadata.namespace.as_ref() == Some(&entry.name);
     let has_several_teams = entries(cluster).filter(|entry| !is_own(entry)).count() > 1;
     if !has_several_teams && restricted(cluster).next().is_none() {
@@ -178,16 +173,12 @@ pub fn problem(cluster: &KeyValueCluster, outdated_pod: Option<&str>) -> Option<
     let unconfirmed =
         entries(cluster).find(|entry| !is_restricted(entry) && !entry.unrestricted && !is_own(entry));
     let first_overlap = |entry| claims(entry).iter().find_map(|&database| overlap(cluster, entry, database));
-    let has_competitors = || restricted(cluster).any(|entry| competitors(cluster, entry).next().is_some());
     let waits = restricted(cluster).filter_map(|entry| wait(cluster, entry));
     waits
         .min_by_key(TenantProblem::is_transient)
         .or_else(|| unconfirmed.map(|entry| TenantProblem::Unrestricted(entry.name.clone())))
         .or_else(|| restricted(cluster).find_map(empty_restriction))
         .or_else(|| restricted(cluster).find_map(first_overlap))
-        .or_else(|| {
-            outdated_pod.filter(|_| has_competitors()).map(|pod| TenantProblem::OutdatedNode(pod.to_owned()))
-        })
 }
 
 /// Returns whether a database is on its way to another tenant, which takes several reconciliations.

@@ -102,7 +102,6 @@ fn restore_checks_the_own_backup_directory_if_its_pod_can_read_it() {
     }
 }
 
-/// Older images reject these flags, whereas they would ignore variables, and restore the wrong keys.
 #[test]
 fn request_passes_its_selection_as_flags_and_gets_a_temporary_volume() {
     let mut world = JobsWorld::with_ring(&json!({"backup": {"to": URL}}));

@@ -1,7 +1,7 @@
 //! Tests the Jobs, status and Events of restores that skip keys.
 
-use crate::backups::{JobsWorld, arguments, job};
-use annulus_operator::build::{JobPurpose, is_awaiting_restore};
+use crate::backups::{JobsWorld, job};
+use annulus_operator::build::JobPurpose;
 use annulus_operator::crd::{JobPhase, RingStatus};
 use annulus_operator::events;
 use annulus_operator::jobs::JobReport;
@@ -9,19 +9,19 @@ use kube::ResourceExt;
 use kube::runtime::events::EventType;
 use serde_json::json;
 
-/// Returns a cluster whose initial restore has finished in this phase, and has skipped two keys.
-fn finished_restore(phase: JobPhase) -> JobsWorld {
+/// Returns a cluster whose initial restore has succeeded, and has skipped two keys.
+fn finished_restore() -> JobsWorld {
     let mut world = JobsWorld::new(&json!({"restore": {"from": "redis://old"}}));
     world.reconcile();
     world.status().ring = Some(RingStatus { epoch: 1, partitions: 16, members: 3 });
     world.reconcile();
-    world.finish_jobs(phase, "skipped 2: key \"large\"");
+    world.finish_jobs(JobPhase::Succeeded, "skipped 2: key \"large\"");
     world.observed.jobs[0].status.skipped = Some(2);
     world
 }
 
 #[test]
-fn permission_to_skip_keys_replaces_the_job_and_adds_no_flag() {
+fn permission_to_skip_keys_replaces_the_job() {
     for from in ["redis://old", "s3://backups/demo"] {
         let jobs = |is_allowed: bool| {
             let mut world = JobsWorld::new(&json!({"restore": {"from": from, "allowSkippedKeys": is_allowed}}));
@@ -33,34 +33,21 @@ fn permission_to_skip_keys_replaces_the_job_and_adds_no_flag() {
                 let env = template.spec.as_ref().unwrap().containers[0].env.as_ref().unwrap();
                 let variable = env.iter().find(|variable| variable.name == "ANNULUS_ALLOW_SKIPPED_KEYS");
                 assert_eq!(variable.and_then(|variable| variable.value.as_deref()), is_allowed.then_some("true"));
-                (job.name_any(), arguments(&template))
+                job.name_any()
             })
         };
-        for ((name, arguments), (allowed_name, allowed_arguments)) in jobs(false).into_iter().zip(jobs(true)) {
+        for (name, allowed_name) in jobs(false).into_iter().zip(jobs(true)) {
             assert_ne!(name, allowed_name);
-            assert_eq!(arguments, allowed_arguments, "an older image would reject an unknown flag");
         }
     }
 }
 
 #[test]
 fn successful_restore_that_skipped_keys_produces_a_warning() {
-    let mut world = finished_restore(JobPhase::Succeeded);
+    let mut world = finished_restore();
     let before = JobReport::previous(&world.cluster);
     world.reconcile();
     let [event] = &events::for_jobs(&before, &JobReport::previous(&world.cluster))[..] else { panic!() };
     assert_eq!(event.type_, EventType::Warning);
     assert!(event.note.as_ref().unwrap().contains("key \"large\""), "{:?}", event.note);
-}
-
-/// Kubernetes regards the Job of an older image as complete. Only the report of its pod shows that it has skipped keys.
-#[test]
-fn restore_that_skipped_keys_stays_failed_when_its_pod_is_deleted() {
-    let mut world = finished_restore(JobPhase::Failed);
-    world.reconcile();
-    let status = &mut world.observed.jobs[0].status;
-    (status.phase, status.skipped, status.message) = (JobPhase::Succeeded, None, None);
-    world.reconcile();
-    assert!(is_awaiting_restore(&world.cluster));
-    assert_eq!(world.status().restore.as_ref().unwrap().job.skipped, Some(2));
 }

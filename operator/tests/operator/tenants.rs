@@ -10,7 +10,6 @@ use annulus_operator::crd::KeyValueCluster;
 use annulus_operator::users::acl::{is_permitted, rules};
 use annulus_operator::users::tenants::{TenantProblem, problem};
 use annulus_planner::Plan;
-use dynamo::ring::{DATA_LEVEL_ATOMIC, DATA_LEVEL_MAX};
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
@@ -85,17 +84,15 @@ proptest! {
 fn problems_of_tenants_are_reported_without_degrading_the_cluster() {
     let mut world = World::new(3, 1);
     world.converge();
-    for (other, node_level, expected) in [
-        (json!({"databases": [1]}), DATA_LEVEL_MAX, "True Isolated"),
-        (json!({"databases": [1]}), DATA_LEVEL_ATOMIC, "False NodesOutdated"),
-        (json!({"keyPrefix": "b:"}), DATA_LEVEL_ATOMIC, "True Isolated"),
-        (json!({"databases": []}), DATA_LEVEL_MAX, "False EmptyRestriction"),
-        (json!({"databases": [0]}), DATA_LEVEL_MAX, "False TenantsOverlap"),
-        (json!({"databases": [0], "tenant": "a"}), DATA_LEVEL_MAX, "True Isolated"),
-        (json!({}), DATA_LEVEL_MAX, "False UnrestrictedNamespace"),
-        (json!({"unrestricted": true}), DATA_LEVEL_MAX, "True Isolated"),
+    for (other, expected) in [
+        (json!({"databases": [1]}), "True Isolated"),
+        (json!({"keyPrefix": "b:"}), "True Isolated"),
+        (json!({"databases": []}), "False EmptyRestriction"),
+        (json!({"databases": [0]}), "False TenantsOverlap"),
+        (json!({"databases": [0], "tenant": "a"}), "True Isolated"),
+        (json!({}), "False UnrestrictedNamespace"),
+        (json!({"unrestricted": true}), "True Isolated"),
     ] {
-        world.volumes.values_mut().for_each(|volume| volume.node.level = node_level);
         let mut cluster = cluster(json!([{"keyPrefix": "a:"}, other]));
         let status = compute_status(&world.observe(), &Plan::default(), None, &mut cluster, 0);
         let found = status.conditions.iter().find(|condition| condition.type_ == "TenantsIsolated").unwrap();
@@ -107,7 +104,7 @@ fn problems_of_tenants_are_reported_without_degrading_the_cluster() {
 #[test]
 fn namespaces_whose_restrictions_are_all_null_are_reported() {
     let cluster = cluster(json!([{"keyPrefix": null}, {"databases": null}]));
-    assert_eq!(problem(&cluster, None), Some(TenantProblem::Unrestricted("a".to_owned())));
+    assert_eq!(problem(&cluster), Some(TenantProblem::Unrestricted("a".to_owned())));
 }
 
 #[tokio::test]

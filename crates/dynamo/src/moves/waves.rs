@@ -28,9 +28,7 @@ const MOVING_MAX: usize = 4096;
 /// Given the desired list and the safe transition of each partition, postpones the starts and switches that belong to a later wave.
 pub(super) fn postpone(ring: &Ring, reports: &Reports, wanted: &[Vec<MemberIndex>], decisions: &mut [Decision]) {
     let wave = Wave { ring, reports, wanted, sizes: PartitionSizes::new(ring, reports) };
-    // Nodes of version 0.8.0 and earlier report neither sizes nor stalls.
-    let is_paced = reports.values().all(|report| report.epoch == 0 || !report.partition_bytes.is_empty());
-    let may_wait = |partition: usize| is_paced && !wave.has_lost_replica(partition);
+    let may_wait = |partition: usize| !wave.has_lost_replica(partition);
     let with = |decision| -> Vec<usize> { (0..decisions.len()).filter(|&at| decisions[at] == decision).collect() };
     let mut steps = with(Decision::SwitchReads);
     let starts = wave.by_urgency(with(Decision::Start));

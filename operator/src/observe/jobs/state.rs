@@ -5,7 +5,6 @@
 //!
 //! In the status messages, "it" refers to the Job.
 
-use crate::build::allows_skipped_keys;
 use crate::crd::{JobPhase, JobStatus};
 use crate::validate::NODE_CONTAINER;
 use k8s_openapi::api::batch::v1::{Job, JobCondition};
@@ -37,13 +36,7 @@ pub(super) fn status(job: &Job, pod: Option<&Pod>, reported: Option<JobStatus>, 
             let at = job_status
                 .completion_time
                 .or_else(|| termination.and_then(|termination| termination.finished_at.clone()));
-            match reported.skipped {
-                // Images before version 0.8.0 exit successfully even if they have skipped keys.
-                Some(count @ 1..) if !allows_skipped_keys(job) => {
-                    (JobPhase::Failed, Some(skipped_message(count)), at)
-                }
-                _ => (JobPhase::Succeeded, reported_message, at),
-            }
+            (JobPhase::Succeeded, reported_message, at)
         }
         (Some(failed), ..) => (
             JobPhase::Failed,
@@ -68,16 +61,8 @@ pub(super) fn status(job: &Job, pod: Option<&Pod>, reported: Option<JobStatus>, 
         message: message.map(|message| message.chars().take(MESSAGE_LENGTH_MAX).collect()),
         started_at: job_status.start_time.or_else(|| job.metadata.creation_timestamp.clone()),
         finished_at,
-        // Pods of older releases report a total number of keys even if they do not know it, so drop implausible values.
-        keys_total: reported.keys_total.filter(|total| *total > 0 && *total >= reported.keys.unwrap_or(0)),
         ..reported
     }
-}
-
-fn skipped_message(count: i64) -> String {
-    format!(
-        "it skipped {count} keys, which the log of its pod lists. To accept their loss, set spec.restore.allowSkippedKeys, or pass --allow-skipped-keys to kubectl annulus restore"
-    )
 }
 
 fn pod_phase(pod: &Pod) -> Option<&str> {
@@ -198,29 +183,12 @@ mod tests {
 
     #[test]
     fn successful_exit_is_not_reported_as_failure_before_job_completes() {
-        let report = r#"{"phase":"Succeeded","name":"one","keys":7,"keysTotal":0,"message":""}"#;
+        let report = r#"{"phase":"Succeeded","name":"one","keys":7,"message":""}"#;
         let ended =
             json!({"exitCode": 0, "finishedAt": "2026-01-02T03:04:05Z", "message": format!("a line\n{report}")});
         for (phase, expected) in [("Running", JobPhase::Running), ("Succeeded", JobPhase::Succeeded)] {
             let status = status_of(&json!({}), &pod(phase, &ended));
             assert_eq!((status.phase, status.message, status.keys), (expected, None, Some(7)));
-            assert_eq!(status.keys_total, None, "the total is unknown");
-        }
-    }
-
-    /// Node images before version 0.8.0 exit successfully even if they have skipped keys.
-    #[test]
-    fn job_that_skips_keys_succeeds_only_if_that_is_allowed() {
-        let report = r#"{"phase":"Succeeded","keys":7,"skipped":2,"message":"all keys are equal"}"#;
-        let ended = json!({"exitCode": 0, "finishedAt": "2026-01-02T03:04:05Z", "message": report});
-        let pod = serde_json::from_value(pod("Succeeded", &ended)).unwrap();
-        let allowed = json!([{"name": "ANNULUS_ALLOW_SKIPPED_KEYS", "value": "true"}]);
-        for (env, expected) in [(json!([]), JobPhase::Failed), (allowed, JobPhase::Succeeded)] {
-            let template = json!({"spec": {"containers": [{"name": NODE_CONTAINER, "env": env}]}});
-            let job = serde_json::from_value(json!({"metadata": {}, "spec": {"template": template}})).unwrap();
-            let status = status(&job, Some(&pod), None, NOW.parse().unwrap());
-            assert_eq!((status.phase, status.skipped), (expected, Some(2)));
-            assert_eq!(status.message.unwrap().contains("allowSkippedKeys"), expected == JobPhase::Failed);
         }
     }
 

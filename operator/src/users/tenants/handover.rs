@@ -87,7 +87,7 @@ impl Usage<'_> {
         hash.is_none_or(|hash| self.nodes.iter().all(|node| node.operator_users_hash == *hash))
     }
 
-    /// Nodes count keys by database, not by prefix, so any key may be the holder's. Nodes before version 0.8.0 report no counts.
+    /// Nodes count keys by database, not by prefix, so any key may be the holder's.
     fn is_in_use(&self, holder: &UserNamespace, database: i32) -> bool {
         let may_have_keys =
             |node: &&NodeStatus| node.database_keys.get(database.unsigned_abs() as usize) != Some(&0);

@@ -48,19 +48,6 @@ fn full_nodes_without_hints_get_larger_volumes_first() {
     }
 }
 
-#[test]
-fn refused_hints_on_earlier_versions_are_not_waived() {
-    let mut fleet = Fleet::on_hosts(4, 6, 1);
-    fleet.world.fill_disks();
-    fleet.world.volumes.values_mut().for_each(|volume| volume.node.faults.is_version_0_9 = true);
-    raise_size(&mut fleet.world);
-    fleet.run(60);
-    assert!(fleet.world.has_full_disk() && replacements(&fleet.world) <= 1, "{}", replacements(&fleet.world));
-    fleet.world.volumes.values_mut().for_each(|volume| volume.node.faults.is_version_0_9 = false);
-    fleet.settle();
-    assert!(!fleet.world.has_full_disk() && replacements(&fleet.world) == 6);
-}
-
 /// That node takes the write with an ordinary delivery, and would then have the only copy.
 #[test]
 fn full_disk_does_not_waive_the_hints_for_a_node_with_space() {

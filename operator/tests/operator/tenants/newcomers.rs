@@ -68,7 +68,7 @@ impl History {
     }
 
     fn problem(&self) -> String {
-        problem(&self.cluster, None).map(|problem| problem.to_string()).unwrap_or_default()
+        problem(&self.cluster).map(|problem| problem.to_string()).unwrap_or_default()
     }
 }
 
@@ -93,7 +93,7 @@ fn newcomer_with_the_same_keys_waits_and_changes_nothing() {
             );
             history.reconcile();
         }
-        assert!(problem(&history.cluster, None).unwrap().is_conflict());
+        assert!(problem(&history.cluster).unwrap().is_conflict());
     }
 }
 

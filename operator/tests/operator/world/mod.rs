@@ -273,7 +273,7 @@ impl World {
         }
     }
 
-    /// Fills every disk, and leaves each node with hints for all others. Nodes up to 0.9.0 keep every hint that is refused.
+    /// Fills every disk, and leaves each node with hints for all others.
     pub fn fill_disks_with_hints_for_all(&mut self) {
         self.fill_disks();
         let all: Vec<Uuid> = self.volumes.values().map(|volume| volume.node.incarnation).collect();

@@ -58,8 +58,6 @@ pub struct Faults {
     pub disk_bytes: Option<u64>,
     /// The members that refuse the node's hints while they are full.
     pub refusing: Vec<Uuid>,
-    /// Whether the node is of version 0.9.0, which delivers a refused hint only to its target.
-    pub is_version_0_9: bool,
 }
 
 impl FakeNode {
@@ -141,7 +139,6 @@ impl FakeNode {
             epoch: self.ring.as_ref().map_or(0, |ring| ring.epoch),
             assigned_partitions: u32::try_from(listed.len()).unwrap(),
             disk_full: self.is_full(),
-            keeps_refused_hints_for_quorum: !self.faults.is_version_0_9,
             hints: self.hints + (self.faults.refusing.len() + self.faults.hint_targets.len()) as u64,
             hint_targets: self
                 .faults
@@ -157,6 +154,7 @@ impl FakeNode {
             synced: self.synced(),
             moved: self.moved,
             bytes: self.bytes(),
+            disk_bytes_used: self.bytes(),
             serving_bytes: PART_BYTES * self.serving_parts().count() as u64,
             leftover_partitions: u32::try_from(self.leftover_count(&listed)).unwrap(),
             certificate_error: self.certificate_error.clone(),
