@@ -5,7 +5,7 @@
 
 use super::Operator;
 use crate::apply::ApplyError;
-use crate::crd::{KeyValueCluster, SecretTemplate, SickNode};
+use crate::crd::{KeyValueCluster, SecretTemplate};
 use crate::credentials;
 use crate::nodes::Credentials;
 use crate::observe::{SilentSince, Snapshot, StableObjects, StallDetector, StrandedSince};
@@ -40,13 +40,7 @@ pub(super) struct ClusterCache {
     loaded_users: LoadedUsers,
     /// The users file that was last written for the nodes.
     pub published_users: Option<PublishedUsers>,
-    /// When each volume was first seen to be permanently unreachable. The times are initialized from the status.
-    /// They are also kept here, because the status cannot store them if the CRD is old.
-    stranded_since: Option<StrandedSince>,
     silent_since: SilentSince,
-    /// The node faults for which an Event has already been published. They are kept here, because the status
-    /// cannot store them if the CRD is older than the operator.
-    pub sick_nodes: Option<Vec<SickNode>>,
     /// Objects that the API server has rejected.
     pub rejections: Rejections,
     /// When the credentials of *guests* (backup and restore pods) were last checked, and the backup `CronJob` was last reapplied.
@@ -55,8 +49,6 @@ pub(super) struct ClusterCache {
     pub stalls: StallDetector,
     /// The last generation of the `StatefulSet` that is known to have the desired pod template.
     pub checked_generation: Option<i64>,
-    /// Whether the installed CRD is too old to have `status.lostData`. Without that field, data loss cannot be recorded.
-    pub crd_lacks_lost_data: bool,
 }
 
 /// Records when the last epoch was published.
@@ -121,12 +113,9 @@ pub(super) fn record_observations(
     if snapshot.volumes_checked {
         // The check for unreachable volumes has succeeded, so record its result. `record` also updates `snapshot`: a pod's time
         // as unscheduled counts only from when its volume became unreachable.
-        operator.with_cache(cluster, |cache| {
-            let recorded = &mut snapshot.storage.stranded_since;
-            let since = cache.stranded_since.get_or_insert_with(|| StrandedSince(recorded.clone()));
-            since.record(&mut snapshot.observed, Timestamp::now());
-            recorded.clone_from(&since.0);
-        });
+        let mut since = StrandedSince(std::mem::take(&mut snapshot.storage.stranded_since));
+        since.record(&mut snapshot.observed, Timestamp::now());
+        snapshot.storage.stranded_since = since.0;
     }
 }
 

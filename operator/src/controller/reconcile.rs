@@ -338,10 +338,10 @@ fn compare_objects(
     desired: &mut Result<Desired, SpecError>,
 ) -> Option<SpecError> {
     let pods_error = check_pods(cluster, operator.defaults.node_image.as_deref()).err();
-    let (rejections, checked_generation, crd_lacks_lost_data) = operator.with_cache(cluster, |cache| {
+    let (rejections, checked_generation) = operator.with_cache(cluster, |cache| {
         // Forget the rejections of objects that have changed since, or are due for a retry.
         cache.rejections.retain(cluster, desired_objects, Instant::now());
-        (cache.rejections.clone(), cache.checked_generation, cache.crd_lacks_lost_data)
+        (cache.rejections.clone(), cache.checked_generation)
     });
     if let Some(existing) = &snapshot.stateful_set {
         desired_objects.keep_storage_class(existing);
@@ -351,8 +351,6 @@ fn compare_objects(
         }
     }
     if let Ok(desired) = desired {
-        // An old CRD has no `status.lostData`, so data loss cannot be recorded.
-        desired.records_losses = !crd_lacks_lost_data;
         if snapshot.stable.fixed_size_class.is_some() {
             desired.volume_bytes_max = 0;
         }

@@ -3,7 +3,7 @@
 use super::cache::LastPublish;
 use super::{Operator, ReconcileError, labels};
 use crate::apply::{Applied, ApplyError, apply_status};
-use crate::crd::{KeyValueCluster, KeyValueClusterStatus};
+use crate::crd::KeyValueCluster;
 use crate::events;
 use crate::jobs::JobReport;
 use crate::observe::Snapshot;
@@ -107,15 +107,14 @@ pub(super) async fn report_status(
     for event in new_warnings(cluster, &reasons, spec_error, apply_error) {
         operator.publish_event(&operator.recorder, cluster, &event).await;
     }
-    let reported = operator.with_cache(cluster, |cache| cache.sick_nodes.replace(new_status.sick_nodes.clone()));
-    let reported = reported.or_else(|| Some(cluster.status.as_ref()?.sick_nodes.clone())).unwrap_or_default();
-    for event in events::for_sick_nodes(&reported, &new_status.sick_nodes) {
+    let reported = cluster.status.as_ref().map(|status| &status.sick_nodes[..]).unwrap_or_default();
+    for event in events::for_sick_nodes(reported, &new_status.sick_nodes) {
         operator.publish_separate_event(cluster, &event).await;
     }
     if cluster.status.as_ref() == Some(&new_status) {
         return Ok(());
     }
-    write_status(operator, cluster, &new_status).await.map_err(ReconcileError::Status)
+    apply_status(&operator.client, cluster, &new_status).await.map(drop).map_err(ReconcileError::Status)
 }
 
 /// Returns the cluster with the next `status.storage`, `status.redirectedNames` and `status.tenants`. The rest of the status is computed
@@ -156,18 +155,4 @@ fn new_warnings(
     let blocked = blocked.map(|reason| (reason.code(), reason.to_string()));
     let blocked = blocked.filter(|(_, note)| !previous.waiting.contains(note) && !is_reported(note));
     errors.chain(blocked).map(|(code, note)| events::warning(code, note)).collect()
-}
-
-async fn write_status(
-    operator: &Operator,
-    cluster: &KeyValueCluster,
-    status: &KeyValueClusterStatus,
-) -> Result<(), kube::Error> {
-    let written = apply_status(&operator.client, cluster, status).await?;
-    // `apply_status` omits fields that the installed CRD does not define.
-    let is_lost_data_stored = written.status.and_then(|status| status.lost_data).is_some();
-    if status.lost_data.is_some() && !is_lost_data_stored {
-        operator.with_cache(cluster, |cache| cache.crd_lacks_lost_data = true);
-    }
-    Ok(())
 }
