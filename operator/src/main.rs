@@ -52,14 +52,11 @@ struct Scope {
     /// Comma-separated namespaces to watch (default: all namespaces).
     #[arg(long, env = "ANNULUS_WATCH_NAMESPACES", value_delimiter = ',')]
     namespaces: Vec<String>,
-    /// One more namespace to watch. Kept for compatibility with earlier releases.
-    #[arg(long, env = "ANNULUS_WATCH_NAMESPACE", hide = true)]
-    namespace: Option<String>,
 }
 
 impl Scope {
     fn namespaces(self) -> BTreeSet<String> {
-        self.namespaces.into_iter().chain(self.namespace).filter(|namespace| !namespace.is_empty()).collect()
+        self.namespaces.into_iter().filter(|namespace| !namespace.is_empty()).collect()
     }
 }
 
@@ -108,6 +105,11 @@ async fn main() -> anyhow::Result<()> {
     annulus_version::init(annulus_version::source_commit!());
     // If a sandbox forbids this, the current limit is enough for all but the largest clusters.
     let _ = rlimit::increase_nofile_limit(u64::MAX);
+    // Ignoring this variable would make the operator manage the clusters of all namespaces.
+    anyhow::ensure!(
+        non_empty(std::env::var("ANNULUS_WATCH_NAMESPACE").ok()).is_none(),
+        "ANNULUS_WATCH_NAMESPACE was removed; set ANNULUS_WATCH_NAMESPACES instead"
+    );
     match Cli::parse().command {
         Command::Crd => {
             anstream::print!("{}", crd::yaml()?.join("---\n"));

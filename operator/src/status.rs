@@ -76,8 +76,7 @@ impl StatusInput<'_> {
 /// Computes the status after a reconciliation.
 #[must_use]
 pub fn status(input: &StatusInput<'_>) -> KeyValueClusterStatus {
-    // Earlier releases used other names for some fields. `with_renamed_fields` sets these fields under both names.
-    let previous = input.cluster.status.clone().unwrap_or_default().with_renamed_fields();
+    let previous = input.cluster.status.clone().unwrap_or_default();
     let name = input.cluster.name_any();
     let observed = input.observed;
     // If the ring is missing, keep its previous status, which shows that the cluster has had a ring.

@@ -3381,13 +3381,6 @@ spec:
                     minimum: 65536.0
                     nullable: true
                     type: integer
-                  parallelMoves:
-                    description: "Deprecated: has no effect. Use `maxBytesPerSecond` to limit the rate of rebalancing."
-                    format: int32
-                    maximum: 16384.0
-                    minimum: 1.0
-                    nullable: true
-                    type: integer
                 type: object
               redis:
                 description: Settings for Redis clients. A change causes a rolling restart.
@@ -4441,11 +4434,6 @@ spec:
                     description: Number of members that held data when the rebalance started.
                     format: int32
                     type: integer
-                  since:
-                    default: 0
-                    description: "Deprecated: the former name of `targetEpoch`."
-                    format: int64
-                    type: integer
                   startedAt:
                     description: Time when the rebalance started.
                     format: date-time
@@ -4714,11 +4702,6 @@ spec:
                   partitionsLeft:
                     description: Number of partitions that still have to move.
                     format: int32
-                    type: integer
-                  since:
-                    default: 0
-                    description: "Deprecated: the former name of `targetEpoch`."
-                    format: int64
                     type: integer
                   startedAt:
                     description: Time when the rebalance started.

@@ -41,9 +41,12 @@ app.kubernetes.io/managed-by: {{ .Release.Service }}
 helm.sh/chart: {{ include "annulus.versionLabel" (printf "%s-%s" .Chart.Name .Chart.Version) }}
 {{- end -}}
 
-{{- /* The namespaces to look after, as JSON; none: all. `watchNamespace` is what earlier releases had for one. */ -}}
+{{- /* The namespaces to watch, as JSON. An empty list means all, so the removed value `watchNamespace` must not be ignored. */ -}}
 {{- define "annulus.namespaces" -}}
-{{- append (default list .Values.watchNamespaces) .Values.watchNamespace | compact | uniq | toJson -}}
+{{- with .Values.watchNamespace }}
+{{- fail (printf "the value watchNamespace was removed; add %s to watchNamespaces, and set watchNamespace=null" .) }}
+{{- end }}
+{{- default list .Values.watchNamespaces | toJson -}}
 {{- end -}}
 
 {{- define "annulus.containerSecurity" -}}

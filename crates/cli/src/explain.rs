@@ -53,8 +53,8 @@ pub fn explain(resource: &Resource, ring: Option<&Ring>, events: &[ClusterEvent]
             // `Ready` only repeats the phase and `Progressing`, unless it reports a problem with the volumes during hibernation.
             "Ready" => is_true || condition.reason != "Hibernated",
             _ if condition.reason == "Hibernated" => true,
-            // Show these warnings, even though `Valid` is true.
-            "Valid" => is_true && !matches!(condition.reason.as_str(), "FieldDeprecated" | "BackupsOnDemand"),
+            // Show this warning, even though `Valid` is true.
+            "Valid" => is_true && condition.reason != "BackupsOnDemand",
             "Available" | "AuthRequired" | "CertificatesValid" | "UsersValid" | "TenantsIsolated"
             | "FaultTolerant" | "Balanced" => is_true,
             // `Progressing` is false both when there is nothing to do and when manual action is needed, so check the reason.

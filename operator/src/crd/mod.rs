@@ -6,7 +6,6 @@
 mod archive;
 mod auth;
 mod backup;
-mod legacy; // Reads the status that operator version 0.1.0 wrote.
 mod placement;
 mod pod_template;
 mod service;

@@ -357,10 +357,6 @@ pub struct Rebalance {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 65_536))]
     pub max_bytes_per_second: Option<i64>,
-    /// Deprecated: has no effect. Use `maxBytesPerSecond` to limit the rate of rebalancing.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(range(min = 1, max = 16_384))]
-    pub parallel_moves: Option<i32>,
 }
 
 fn default_true() -> bool {

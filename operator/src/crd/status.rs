@@ -210,9 +210,6 @@ pub struct RebalanceStatus {
     /// Ring epoch in which the target placement was set. It identifies this rebalance.
     #[serde(default)]
     pub target_epoch: i64,
-    /// Deprecated: the former name of `targetEpoch`.
-    #[serde(default)]
-    pub since: i64,
     /// Number of members that held data when the rebalance started.
     pub from: i32,
     /// Number of members that will hold data when it finishes.
@@ -245,9 +242,6 @@ pub struct LastRebalance {
     /// Ring epoch in which the target placement was set.
     #[serde(default)]
     pub target_epoch: i64,
-    /// Deprecated: the former name of `targetEpoch`.
-    #[serde(default)]
-    pub since: i64,
     /// Number of members that held data when the rebalance started.
     pub from: i32,
     /// Number of members that held data when it finished.

@@ -398,19 +398,11 @@ fn first_node_error(input: &StatusInput<'_>, error: impl Fn(&NodeStatus) -> &Str
 }
 
 fn valid(input: &StatusInput<'_>) -> ConditionValue {
-    let rebalance = input.cluster.spec.rebalance.as_ref();
     let (is_true, reason, message) = match input.invalid {
         Some(invalid) => (false, "SpecRefused", invalid.to_string()),
         None if let Some(problem) = ineffective_fields(input.cluster, input.fixed_size_class) => {
             (false, "FieldIneffective", problem)
         }
-        None if rebalance.is_some_and(|rebalance| rebalance.parallel_moves.is_some()) => (
-            true,
-            "FieldDeprecated",
-            "spec.rebalance.parallelMoves has no effect; remove it, and limit how fast data moves with \
-             spec.rebalance.maxBytesPerSecond"
-                .to_owned(),
-        ),
         None if has_only_manual_backups(input.cluster) => (
             true,
             "BackupsOnDemand",

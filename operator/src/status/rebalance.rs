@@ -69,8 +69,6 @@ fn progress_status(
     let bytes_done = to_u64(bytes_total).saturating_sub(bytes_left).max(bytes_moved);
     RebalanceStatus {
         target_epoch: to_i64(target.epoch),
-        // A deprecated alias of `target_epoch`.
-        since: to_i64(target.epoch),
         from,
         to: to_i32(ring.members.iter().filter(|member| member.state != MemberState::Leaving).count()),
         partitions_left: to_i32(partitions_left(input.observed, ring)),
@@ -121,7 +119,6 @@ fn finished_status(input: &StatusInput<'_>, rebalance: &RebalanceStatus) -> Last
     let moved = to_i64(bytes_copied(input.observed, to_u64(rebalance.target_epoch)));
     LastRebalance {
         target_epoch: rebalance.target_epoch,
-        since: rebalance.target_epoch,
         from: rebalance.from,
         to: rebalance.to,
         bytes_moved: rebalance.bytes_moved.max(moved),

@@ -181,28 +181,6 @@ fn bytes_to_move_are_estimated_once_when_replication_factor_grows() {
     assert_eq!((last.bytes_moved, last.bytes_minimum), (started.bytes_total, started.bytes_minimum));
 }
 
-/// The spec has the deprecated field `parallelMoves`. The status lacks `targetEpoch`, and has that value under its former name,
-/// `since`.
-#[test]
-fn resource_from_an_earlier_release_is_supported() {
-    let (mut world, mut cluster) = (World::new(3, SEED), cluster());
-    world.converge();
-    world.desired.replicas = 5;
-    while world.ring().unwrap().target.is_none() {
-        world.tick();
-    }
-    let started = update_status(&world, &mut cluster, 110).rebalance.unwrap();
-    let mut earlier = serde_json::to_value(&cluster.status).unwrap();
-    earlier["rebalance"].as_object_mut().unwrap().remove("targetEpoch").unwrap();
-    cluster.status = serde_json::from_value(earlier).unwrap();
-    cluster.spec.rebalance = serde_json::from_value(serde_json::json!({"parallelMoves": 8})).unwrap();
-    let found = update_status(&world, &mut cluster, 120);
-    assert_eq!(condition(&found, "Valid"), ("True", "FieldDeprecated", 110));
-    let continued = found.rebalance.unwrap();
-    assert_eq!(continued.started_at, started.started_at, "it is the same rebalance");
-    assert_eq!((continued.target_epoch, continued.since), (started.target_epoch, started.target_epoch));
-}
-
 /// The estimate must include the data of nodes that are unresponsive when the rebalance starts.
 #[test]
 fn bytes_to_move_are_extrapolated_from_responding_nodes() {
