@@ -249,7 +249,7 @@ pub fn validate(cluster: &KeyValueCluster, default_image: Option<&str>) -> Resul
             key_log: build::wants_archive(cluster),
             eviction: eviction(cluster, volume_bytes)?,
         },
-        spreads_over_hosts: spec.failure_domain.map(|domain| domain == FailureDomain::Host),
+        spreads_over_hosts: spec.failure_domain != Some(FailureDomain::Pod),
         restarts_max: restarts_max(cluster),
         zones: spec.zones.is_some(),
         zone_weights: zones.weights.into_iter().map(|(zone, weight)| (zone, weight.unsigned_abs())).collect(),

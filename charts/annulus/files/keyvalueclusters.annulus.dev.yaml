@@ -368,7 +368,7 @@ spec:
               failureDomain:
                 description: |-
                   `Host` puts the replicas of each key on different hosts, as far as there are hosts. `Pod` ignores hosts. A change moves
-                  data if pods share hosts. Default: `Host` for a new cluster; an existing cluster keeps its placement.
+                  data if pods share hosts. Default: `Host`.
                 enum:
                 - Host
                 - Pod

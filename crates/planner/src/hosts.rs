@@ -48,7 +48,7 @@ pub fn is_spread_over_hosts(observed: &Observed, ring: &Ring) -> bool {
 
 /// Sets the hosts of the first ring's members.
 pub(super) fn for_new_ring(desired: &Desired, observed: &Observed, wanted_ring: DesiredRing) -> DesiredRing {
-    with_hosts(observed, wanted_ring, desired.spreads_over_hosts.unwrap_or(true), |_| false)
+    with_hosts(observed, wanted_ring, desired.spreads_over_hosts, |_| false)
 }
 
 /// Updates the hosts of `wanted_ring`, which are those of `ring`, if that is due.
@@ -58,7 +58,7 @@ pub(super) fn update(
     ring: &Ring,
     wanted_ring: DesiredRing,
 ) -> DesiredRing {
-    let spreads = desired.spreads_over_hosts.unwrap_or_else(|| spreads_over_hosts(ring));
+    let spreads = desired.spreads_over_hosts;
     let is_due = spreads != spreads_over_hosts(ring)
         || moves::needs_new_target(ring, &wanted_ring)
         || (spreads && have_pods_settled(observed, ring) && !is_spread_over_hosts(observed, ring));

@@ -33,8 +33,8 @@ pub struct Desired {
     pub copy_bytes_per_second: u64,
     /// Whether client writes are refused, and whether nodes evict keys to free space.
     pub policy: Policy,
-    /// Whether replicas are spread over hosts. With `None`, a new ring spreads them, and an existing ring does not change.
-    pub spreads_over_hosts: Option<bool>,
+    /// Whether replicas are spread over hosts.
+    pub spreads_over_hosts: bool,
     /// Maximum number of pods that a rolling restart stops together.
     pub restarts_max: usize,
     /// Whether placement is zone-aware. If so, a node with an unknown zone may not join.

@@ -62,7 +62,7 @@ impl Desired {
             copy_bytes_per_second,
             // Client writes are allowed, and no keys are evicted.
             policy: Policy::default(),
-            spreads_over_hosts: None,
+            spreads_over_hosts: true,
             restarts_max: 1,
             zones: false,
             zone_weights: BTreeMap::new(),

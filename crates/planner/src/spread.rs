@@ -73,8 +73,7 @@ impl<'a> Places<'a> {
 
     fn is_relevant(&self) -> bool {
         let Desired { quorums, spreads_over_hosts, zones, .. } = *self.desired;
-        quorums.tolerated_failures() > 0
-            && if self.domain == Domain::Host { spreads_over_hosts != Some(false) } else { zones }
+        quorums.tolerated_failures() > 0 && if self.domain == Domain::Host { spreads_over_hosts } else { zones }
     }
 
     /// Whether the cluster would survive the loss of any one place without the pod that has this ordinal.

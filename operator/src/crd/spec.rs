@@ -97,7 +97,7 @@ pub struct KeyValueClusterSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub eviction: Option<Eviction>,
     /// `Host` puts the replicas of each key on different hosts, as far as there are hosts. `Pod` ignores hosts. A change moves
-    /// data if pods share hosts. Default: `Host` for a new cluster; an existing cluster keeps its placement.
+    /// data if pods share hosts. Default: `Host`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failure_domain: Option<FailureDomain>,
     /// Limits for rolling restarts.

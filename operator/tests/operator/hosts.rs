@@ -99,8 +99,9 @@ fn hosts_do_not_affect_placement_if_all_pods_or_none_share_one() {
 }
 
 #[test]
-fn upgraded_cluster_is_warned_and_moves_data_only_when_it_is_switched() {
+fn cluster_that_ignores_hosts_is_warned_and_moves_data_only_when_it_is_switched() {
     let mut world = running(5, "");
+    world.desired.spreads_over_hosts = false;
     let before = world.ring().cloned();
     world.locations = planned(5, "abcab").locations;
     world.converge();
@@ -111,10 +112,21 @@ fn upgraded_cluster_is_warned_and_moves_data_only_when_it_is_switched() {
         "FaultTolerant",
         &["False ReplicasShareHost: losing host", "set spec.failureDomain to Host"],
     );
-    for (setting, expected) in [(Some(true), "True"), (None, "True"), (Some(false), "False")] {
+    for (setting, expected) in [(true, "True"), (false, "False")] {
         world.desired.spreads_over_hosts = setting;
         world.converge();
         assert_condition(&world, "FaultTolerant", &[expected]);
+    }
+}
+
+#[test]
+fn ring_without_hosts_learns_them_and_moves_data_only_if_pods_share_hosts() {
+    for (hosts, moves_data) in [("abcde", false), ("abcab", true)] {
+        let mut world = running(5, "");
+        world.locations = planned(5, hosts).locations;
+        world.converge();
+        assert_condition(&world, "FaultTolerant", &["True"]);
+        assert_eq!(world.copied() > 0, moves_data, "{hosts}");
     }
 }
 

@@ -150,7 +150,7 @@ fn lost_spread_is_restored_or_accepted() {
         toggle_class(&mut fleet.world);
         assert!(matches!(fleet.run(300).waiting[..], [Reason::SpreadLost { .. }]));
         match is_accepted {
-            true => fleet.world.desired.spreads_over_hosts = Some(false),
+            true => fleet.world.desired.spreads_over_hosts = false,
             false => fleet.world.lose_volume(0),
         }
         fleet.settle();

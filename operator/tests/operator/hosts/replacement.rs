@@ -161,7 +161,7 @@ fn move_to_a_pool_with_one_host_waits_for_more_unless_hosts_are_ignored() {
         assert_eq!(fleet.pods_on(3).len() as u32, replicas / 3);
         assert_condition(&fleet.world, "Ready", &["False"]);
         match ignores_hosts {
-            true => fleet.world.desired.spreads_over_hosts = Some(false),
+            true => fleet.world.desired.spreads_over_hosts = false,
             false => fleet.hosts.extend([(4, false), (5, false)]),
         }
         fleet.settle();
