@@ -3,6 +3,7 @@
 use crate::crd::{JobPhase, JobStatus, SickNode};
 use crate::jobs::JobReport;
 use annulus_planner::{Action, Domain, Observed, Pod, Scaling, StoredRing, can_spread};
+use dynamo::moves::Change;
 use dynamo::ring::{MemberState, Ring};
 use kube::runtime::events::{Event, EventType};
 use std::fmt::Display;
@@ -64,7 +65,7 @@ pub fn for_action(action: &Action, observed: &Observed, cluster: &str) -> Vec<Ev
             vec![warning("RingRestored", format!("ring epoch {} was restored from {from}{why}", ring.epoch))]
         }
         Action::AdoptRing { ring, from } => vec![adoption_event(cluster, ring, *from, observed)],
-        Action::PublishRing { ring, change } => rebalance_events(ring, change.retargeted, observed),
+        Action::PublishRing { ring, change } => ring_events(ring, change, observed),
         Action::DeleteVolume { name, .. } => {
             vec![normal("VolumeDeleted", format!("PVC {name} was deleted after scale-in"))]
         }
@@ -210,12 +211,20 @@ fn spread_warning(ring: &Ring, observed: &Observed) -> Option<Event> {
     Some(warning("SpreadLost", note))
 }
 
-/// Returns the Event for a newly published `ring` that starts or finishes a rebalance. During a rebalance, `ring.target` is the
-/// placement to reach.
-fn rebalance_events(ring: &Ring, has_new_target: bool, observed: &Observed) -> Vec<Event> {
+/// Returns the Event for a newly published `ring` that raises the data level, or starts or finishes a rebalance. During a
+/// rebalance, `ring.target` is the placement to reach.
+fn ring_events(ring: &Ring, change: &Change, observed: &Observed) -> Vec<Event> {
+    if let Some(from) = change.raised_from_level {
+        return vec![normal(
+            "DataLevelRaised",
+            format!("the data level was raised from {from} to {}", ring.level),
+        )];
+    }
     let staying_members = |ring: &Ring| ring.members.iter().filter(|m| m.state != MemberState::Leaving).count();
     let before = observed.ring();
-    if has_new_target && let Some(target) = &ring.target {
+    if change.retargeted
+        && let Some(target) = &ring.target
+    {
         let from = before.map_or(0, staying_members);
         let purpose = rebalance_purpose(observed, Some(ring), from, staying_members(ring));
         let moves = (target.replica_moves > 0).then(|| format!(", {} replica moves", target.replica_moves));

@@ -10,20 +10,14 @@ mod backups;
 
 pub use backups::{check_backups, has_only_manual_backups};
 
-use self::backups::{INTERVAL_SECONDS_MAX, ineffective_archive};
+use self::backups::INTERVAL_SECONDS_MAX;
 use crate::build;
-use crate::crd::{
-    CrossSlotTransactions, EvictionPolicy, FailureDomain, KeyValueCluster, NAME_LENGTH_MAX, ServiceType,
-    VolumePolicy,
-};
+use crate::crd::{EvictionPolicy, FailureDomain, KeyValueCluster, NAME_LENGTH_MAX, ServiceType, VolumePolicy};
 use crate::location::LocationError;
 use crate::quantity;
 use crate::schedule::ScheduleError;
 use annulus_planner::Desired;
-use dynamo::ring::{
-    COPY_BYTES_PER_SECOND, DATA_LEVEL_1, DATA_LEVEL_ATOMIC, DATA_LEVEL_LRU, DATA_LEVEL_MAX, DATA_LEVEL_POLICY,
-    Eviction, EvictionOrder, Policy, Quorums, Ring,
-};
+use dynamo::ring::{COPY_BYTES_PER_SECOND, Eviction, EvictionOrder, Policy, Quorums};
 use dynamo::token::PartitionCount;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use kube::ResourceExt;
@@ -91,11 +85,6 @@ pub enum SpecError {
         /// Number of partitions in the spec.
         spec: i32,
     },
-    /// Atomic transactions need a higher data level than the cluster has.
-    #[error(
-        "spec.redis.crossSlotTransactions: Atomic needs data level {DATA_LEVEL_ATOMIC}, and the cluster has {0}; raise spec.dataLevel, or choose Batch"
-    )]
-    AtomicBelowLevel(i32),
     /// The volume size is not a positive quantity.
     #[error("spec.storage.size must be a size above zero, such as 10Gi, and is {0:?}")]
     Size(String),
@@ -115,16 +104,6 @@ pub enum SpecError {
         /// The invalid value.
         value: String,
     },
-    /// Eviction needs a higher data level than the cluster has. Earlier releases cannot read a ring with an eviction policy.
-    #[error(
-        "spec.eviction needs data level {DATA_LEVEL_POLICY}, and nothing is evicted until then; set spec.dataLevel"
-    )]
-    EvictionLevel,
-    /// An LRU policy needs a higher data level than the cluster has. Contains the name of the policy that is used instead.
-    #[error(
-        "spec.eviction.policy needs data level {DATA_LEVEL_LRU}, and {0} is used until then; set spec.dataLevel"
-    )]
-    LruLevel(&'static str),
     /// `spec.replaceAfter` is malformed or too short.
     #[error(
         "spec.replaceAfter must be a duration of at least {REPLACE_AFTER_SECONDS_MIN} s, such as 30m, and is {0:?}"
@@ -240,7 +219,6 @@ pub fn validate(cluster: &KeyValueCluster, default_image: Option<&str>) -> Resul
         replicas: spec.replicas.unsigned_abs(),
         has_temporary_node: false,
         partitions,
-        level: data_level(cluster)?,
         quorums,
         copy_bytes_per_second: copy_bytes_per_second(cluster)?,
         policy: Policy {
@@ -304,24 +282,6 @@ fn eviction_order(policy: EvictionPolicy) -> Option<EvictionOrder> {
     })
 }
 
-/// Checks that the data level supports the eviction policy. An error here does not prevent the rest of the spec from being
-/// applied.
-///
-/// # Errors
-/// [`SpecError::EvictionLevel`] and [`SpecError::LruLevel`].
-pub fn check_eviction(cluster: &KeyValueCluster, ring: Option<&Ring>) -> Result<(), SpecError> {
-    let requested = cluster.spec.data_level.and_then(|level| u32::try_from(level).ok());
-    let (Some(eviction), Some(level)) = (cluster.spec.eviction, ring.map(|ring| ring.level).max(requested)) else {
-        return Ok(());
-    };
-    let Some(order) = eviction_order(eviction.policy) else { return Ok(()) };
-    match order.at_level(level) {
-        _ if level < DATA_LEVEL_POLICY => Err(SpecError::EvictionLevel),
-        supported if supported != order => Err(SpecError::LruLevel(supported.name())),
-        _ => Ok(()),
-    }
-}
-
 /// Describes the fields of the spec that cannot work as intended, even in a healthy cluster. `fixed_size_class` is
 /// the volumes' storage class, if that class does not allow expansion.
 #[must_use]
@@ -336,23 +296,8 @@ pub fn ineffective_fields(cluster: &KeyValueCluster, fixed_size_class: Option<&s
         String::from("spec.service.loadBalancerSourceRanges is empty, so the load balancer accepts no clients; list their address ranges, or remove the field to accept all")
     });
     let template = spec.auth.as_ref().and_then(|auth| build::template_problem(auth.secret_template.as_ref()?));
-    let problems =
-        [ineffective_archive(cluster), max_size, ranges, template.map(|problem| format!("spec.auth.{problem}"))];
+    let problems = [max_size, ranges, template.map(|problem| format!("spec.auth.{problem}"))];
     problems.into_iter().flatten().reduce(|all, problem| format!("{all}. {problem}"))
-}
-
-fn data_level(cluster: &KeyValueCluster) -> Result<Option<u32>, SpecError> {
-    let level = cluster.spec.data_level;
-    let cross_slot_mode = cluster.spec.redis.as_ref().and_then(|redis| redis.cross_slot_transactions);
-    // The data level never decreases, so take the higher of the levels in the spec and in the status. If both are unset, the cluster
-    // is new and gets the newest level, which needs no check.
-    let highest = level.max(cluster.status.as_ref().and_then(|status| status.data_level));
-    if let Some(level) = highest.filter(|&level| i64::from(level) < DATA_LEVEL_ATOMIC.into())
-        && cross_slot_mode == Some(CrossSlotTransactions::Atomic)
-    {
-        return Err(SpecError::AtomicBelowLevel(level));
-    }
-    level.map(|level| check_range("dataLevel", level, DATA_LEVEL_1, DATA_LEVEL_MAX)).transpose()
 }
 
 fn replace_after(text: Option<&str>) -> Result<u64, SpecError> {

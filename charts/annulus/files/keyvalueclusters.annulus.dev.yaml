@@ -193,7 +193,7 @@ spec:
                   continuous:
                     description: |-
                       Archives changes every few seconds, for `spec.restore.until` and for standbys. `{}` or no value selects the defaults.
-                      Needs data level 6. The fields `schedule`, `keep`, `keepDays` and `now` apply only to RDB backups.
+                      The fields `schedule`, `keep`, `keepDays` and `now` apply only to RDB backups.
                     nullable: true
                     properties:
                       interval:
@@ -319,31 +319,17 @@ spec:
                     nullable: true
                     type: integer
                 type: object
-              dataLevel:
-                description: |-
-                  Format level of the stored data. It is never lowered, and earlier releases cannot read levels newer than they support.
-                  Level 2 adds collections that are limited only by disk size. Level 3 adds hash field expiry. Level 4 completes interrupted
-                  cross-slot commands such as `RENAME`, and bounds the metadata of each key. Level 5 adds atomic transactions across hash slots,
-                  consistent backups, eviction, read-only standbys, ordered hash fields, and sharded storage, which can reclaim space on a full
-                  disk. Level 6 adds exactly-once transactions, the continuous archive, JSON, Bloom filters, large bitmaps and `lru` eviction, and
-                  frees the space of expired keys while a node is down. Default: the newest level for a new cluster; an upgraded cluster keeps
-                  its level.
-                format: int32
-                maximum: 6.0
-                minimum: 1.0
-                nullable: true
-                type: integer
               eviction:
                 description: |-
-                  Makes the cluster a cache: nodes delete keys before their disks fill. Requires data level 5. Changes take effect without
-                  a restart. Default: no eviction, so writes are rejected when the disks are full.
+                  Makes the cluster a cache: nodes delete keys before their disks fill. Changes take effect without a restart.
+                  Default: no eviction, so writes are rejected when the disks are full.
                 nullable: true
                 properties:
                   policy:
                     description: |-
                       Evicts any key (`allkeys`), or only keys with an expiry (`volatile`). The order is least recently used (`lru`), least recently
-                      modified (`lrm`), or soonest expiry (`ttl`). `lru` requires data level 6, and `lfu` is an alias of it. `noeviction`
-                      is the same as omitting `spec.eviction`.
+                      modified (`lrm`), or soonest expiry (`ttl`). `lfu` is an alias of `lru`. `noeviction` is the
+                      same as omitting `spec.eviction`.
                     enum:
                     - volatile-ttl
                     - allkeys-lrm
@@ -3388,9 +3374,9 @@ spec:
                 properties:
                   crossSlotTransactions:
                     description: |-
-                      How `EXEC` handles keys in several hash slots. `Atomic` makes the transaction atomic, and requires data level 5. `Batch` executes
-                      the transaction slot by slot, unless it follows a `WATCH` at level 5. `Refuse` returns a `CROSSSLOT` error as Redis Cluster does,
-                      also for scripts and commands such as `RENAME`. Default: `Atomic` if the cluster was created at level 5, otherwise `Batch`.
+                      How `EXEC` handles keys in several hash slots. `Atomic` makes the transaction atomic. `Batch` executes the transaction slot by
+                      slot, unless it follows a `WATCH`. `Refuse` returns a `CROSSSLOT` error as Redis Cluster does, also for scripts and commands such
+                      as `RENAME`. Default: `Atomic`.
                     enum:
                     - Atomic
                     - Batch
@@ -4359,7 +4345,7 @@ spec:
                   type: object
                 type: array
               dataLevel:
-                description: The current data level.
+                description: Version of the format in which the nodes write their data.
                 format: int32
                 nullable: true
                 type: integer

@@ -21,7 +21,7 @@ pub use proof::{RemovalBlocker, RemovalReport, check_removable};
 pub use sizes::PartitionSizes;
 
 use crate::preference::MemberIndex;
-use crate::ring::{COPY_BYTES_PER_SECOND, DATA_LEVEL_MAX, Member, Policy, Quorums, Ring};
+use crate::ring::{COPY_BYTES_PER_SECOND, Member, Policy, Quorums, Ring};
 use crate::token::PartitionCount;
 use std::collections::{BTreeMap, BTreeSet};
 use uuid::Uuid;
@@ -32,15 +32,13 @@ pub struct DesiredRing {
     /// Number of partitions. An existing ring with fewer partitions is split once no move is in progress. Partitions are never
     /// merged.
     pub partitions: PartitionCount,
-    /// Data level. A ring that already has a higher level keeps it.
-    pub level: u32,
     /// Replication factor and default quorums.
     pub quorums: Quorums,
     /// The members that should hold data. All others in the document are leaving.
     pub members: Vec<DesiredMember>,
     /// Each node's rate limit for copying, in bytes per second. It applies separately to sending and receiving.
     pub copy_bytes_per_second: u64,
-    /// Whether client writes are refused, and how keys are evicted. Ignored below data level 5.
+    /// Whether client writes are refused, and how keys are evicted.
     pub policy: Policy,
     /// The [incarnations](DesiredMember::incarnation) of members that no longer exist: either the pod was removed after
     /// [`check_removable`] allowed it, or the volume was destroyed. Such a member is removed from the document as soon as it is in no
@@ -72,7 +70,6 @@ impl Default for DesiredRing {
     fn default() -> Self {
         Self {
             partitions: PartitionCount::default(),
-            level: DATA_LEVEL_MAX,
             quorums: Quorums::default(),
             members: Vec::new(),
             copy_bytes_per_second: COPY_BYTES_PER_SECOND,
@@ -165,6 +162,8 @@ pub struct Change {
     pub leaving: usize,
     /// Whether the *target* was recomputed. The target assigns each partition an owner, from which its desired list is derived.
     pub retargeted: bool,
+    /// The ring's previous data level, if the level was raised.
+    pub raised_from_level: Option<u32>,
     /// Whether every partition was split.
     pub split: bool,
     /// Number of moves that started filling.

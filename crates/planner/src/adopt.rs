@@ -26,8 +26,12 @@ pub(super) fn adopt<'a>(
     observed: &'a Observed,
     waiting: &mut Vec<Reason>,
 ) -> Option<Recovery<'a>> {
-    if observed.pods.iter().filter_map(Pod::serving).any(|node| node.status.epoch > 0) {
-        // A serving node has a ring (epoch 0 means none). That is this cluster's own ring, even if its signature cannot be verified.
+    let has_own_ring = |pod: &Pod| {
+        pod.serving().is_some_and(|node| node.status.epoch > 0)
+            || pod.quarantine().is_some_and(Quarantine::has_old_level)
+    };
+    if observed.pods.iter().any(has_own_ring) {
+        // A node has this cluster's own ring, even if its signature cannot be verified.
         return None;
     }
     let quarantined = || observed.pods.iter().filter_map(|pod| Some((pod, pod.quarantine()?)));

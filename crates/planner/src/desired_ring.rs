@@ -7,7 +7,7 @@
 use super::{Desired, Observation, Observed, Pod, Quarantine, Reason, ServingNode, Workload};
 use annulus_proto::v1::quarantine;
 use dynamo::moves::{DesiredMember, DesiredRing, Reports};
-use dynamo::ring::{DATA_LEVEL_1, DATA_LEVEL_MAX, Member, MemberState, Ring};
+use dynamo::ring::{DATA_LEVEL, Member, MemberState, Ring};
 use std::collections::BTreeSet;
 use uuid::Uuid;
 
@@ -134,9 +134,8 @@ pub(super) fn compute(
         waiting.push(Reason::TooFewForFactor { members: members.len(), n: quorums.n });
         quorums = ring.quorums;
     }
-    let level = next_level(desired, observed, ring, waiting);
     let copy_bytes_per_second = copy_bytes_per_second(desired, observed);
-    DesiredRing { quorums, copy_bytes_per_second, gone: gone.clone(), ..with_members(desired, members, level) }
+    DesiredRing { quorums, copy_bytes_per_second, gone: gone.clone(), ..with_members(desired, members) }
 }
 
 /// Returns the rate limit for copying. The limit is lifted while a rebuild delays the removal of another host,
@@ -151,33 +150,10 @@ fn copy_bytes_per_second(desired: &Desired, observed: &Observed) -> u64 {
 }
 
 /// Returns the desired ring with these members, and an empty set of gone incarnations.
-pub(super) fn with_members(desired: &Desired, members: Vec<DesiredMember>, level: u32) -> DesiredRing {
+pub(super) fn with_members(desired: &Desired, members: Vec<DesiredMember>) -> DesiredRing {
     // `policy` says whether client writes are refused, and whether keys are evicted.
     let Desired { partitions, quorums, copy_bytes_per_second, policy, .. } = *desired;
-    DesiredRing { partitions, level, quorums, members, copy_bytes_per_second, policy, gone: BTreeSet::new() }
-}
-
-/// Returns the highest data level that both a node and this binary can read. Nodes of the first release report 0, which means level 1.
-pub(super) fn supported_level(node: &ServingNode) -> u32 {
-    node.status.level.clamp(DATA_LEVEL_1, DATA_LEVEL_MAX)
-}
-
-/// Returns the requested data level if every member can read it. Otherwise returns the current level. The level never decreases.
-fn next_level(desired: &Desired, observed: &Observed, ring: &Ring, waiting: &mut Vec<Reason>) -> u32 {
-    let level = desired.level.unwrap_or(ring.level);
-    if level <= ring.level {
-        return ring.level;
-    }
-    let can_read = |member: &&Member| {
-        observed.serving_node(member.incarnation).is_some_and(|node| supported_level(node) >= level)
-    };
-    match ring.members.iter().find(|member| !can_read(member)) {
-        None => level,
-        Some(member) => {
-            waiting.push(Reason::LevelUnread { member: member.name.clone(), level });
-            ring.level
-        }
-    }
+    DesiredRing { partitions, quorums, members, copy_bytes_per_second, policy, gone: BTreeSet::new() }
 }
 
 /// Restricts the desired ring when its data would not fit on the disks: no further member starts to leave, and the replication
@@ -240,10 +216,10 @@ fn candidate_at(
     let Some((pod, node)) = pod.and_then(|pod| Some((pod, pod.serving()?))) else {
         let quarantine = pod.and_then(|pod| Some((pod, pod.quarantine()?)));
         // A node whose quarantine is temporary is reported only as "not responding". It is temporary if the node only needs to receive
-        // the new cluster UID (`is_adopting`), or if the node is a member whose corrupt volume will be replaced.
+        // the ring, or if the node is a member whose corrupt volume will be replaced.
         let will_be_replaced =
             |quarantine: &Quarantine| current_member.is_some() && quarantine.reason == quarantine::Reason::Corrupt;
-        let is_transient = |quarantine: &Quarantine| is_adopting(ring, quarantine) || will_be_replaced(quarantine);
+        let is_transient = |quarantine: &Quarantine| awaits_ring(ring, quarantine) || will_be_replaced(quarantine);
         let quarantine = quarantine.filter(|(_, quarantine)| !is_transient(quarantine));
         let reason = match (quarantine, current_member) {
             (Some((pod, quarantine)), _) => quarantine_reason(pod, quarantine),
@@ -277,7 +253,7 @@ fn candidate_at(
 }
 
 /// Returns the reason for a member that is not responding.
-fn unresponsive_reason(observed: &Observed, ordinal: u32, pod: String) -> Reason {
+pub(super) fn unresponsive_reason(observed: &Observed, ordinal: u32, pod: String) -> Reason {
     if let Some(host) = observed.pod(ordinal).and_then(|pod| pod.unreachable_host.as_ref()) {
         let why = format!(
             "its host {host} is also unreachable; if the host will not return, run kubectl delete node {host} to recreate the pod on another host"
@@ -299,10 +275,14 @@ fn unresponsive_reason(observed: &Observed, ordinal: u32, pod: String) -> Reason
     Reason::NoAnswer { pod, why }
 }
 
-/// Whether a node's data belongs to this ring, but still carries another cluster UID, as after the `KeyValueCluster` was recreated.
-/// The node *adopts* the new UID when it receives the ring.
-pub(super) fn is_adopting(ring: &Ring, quarantine: &Quarantine) -> bool {
-    quarantine.reason == quarantine::Reason::OtherCluster && quarantine.belongs_to(ring)
+/// Whether a node needs only `ring` to leave its quarantine. Either its own ring has an earlier data level, or its data belongs to
+/// `ring` but still carries another cluster UID, as after the `KeyValueCluster` was recreated. The node then *adopts* the new UID.
+pub(super) fn awaits_ring(ring: &Ring, quarantine: &Quarantine) -> bool {
+    match quarantine.reason {
+        quarantine::Reason::OldDataLevel => ring.level == DATA_LEVEL,
+        quarantine::Reason::OtherCluster => quarantine.belongs_to(ring),
+        _ => false,
+    }
 }
 
 /// Converts the status of a non-serving node into a reason to wait.

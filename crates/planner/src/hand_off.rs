@@ -79,7 +79,7 @@ fn fits(desired: &Desired, observed: &Observed, ring: &Ring, drained: &Pod) -> b
         let node = pod.serving()?;
         Some(desired_ring::desired_member(desired, pod, node, ring.member_by_incarnation(node.incarnation)))
     });
-    let wanted_ring = desired_ring::with_members(desired, members.collect(), ring.level);
+    let wanted_ring = desired_ring::with_members(desired, members.collect());
     let wanted_ring = hosts::update(desired, observed, ring, wanted_ring);
     let step = moves::advance(ring, &wanted_ring, &desired_ring::reports(observed, ring));
     let Ok(step @ Step::Publish(next, _)) = &step else { return false };

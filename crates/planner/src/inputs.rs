@@ -24,9 +24,6 @@ pub struct Desired {
     pub has_temporary_node: bool,
     /// Number of partitions of a new ring.
     pub partitions: PartitionCount,
-    /// The data level that nodes may write: see `Ring::level`. With `None`, a new ring gets the highest level that all its
-    /// members can read, and an existing ring keeps its level.
-    pub level: Option<u32>,
     /// The replication factor n and the quorums r and w.
     pub quorums: Quorums,
     /// Maximum rate, in bytes per second, at which a node copies partitions. It applies to sending and to receiving.
@@ -223,7 +220,7 @@ pub struct Quarantine {
     pub cluster: Option<Uuid>,
     /// Whether it holds a readable ring.
     pub holds_ring: bool,
-    /// The ring document that it holds, regardless of who signed it.
+    /// The ring document that it holds. The signature is verified only if the node [has this cluster's ring](Self::has_old_level).
     pub ring: Option<Box<Ring>>,
 }
 
@@ -378,6 +375,12 @@ impl Quarantine {
             holds_ring: reported.ring_epoch > 0,
             ring: None,
         })
+    }
+
+    /// Whether the node's data is intact and belongs to this cluster, but its ring has an earlier data level.
+    #[must_use]
+    pub fn has_old_level(&self) -> bool {
+        self.reason == quarantine::Reason::OldDataLevel
     }
 
     /// Whether the node's data belongs to the cluster of `ring`, even if the `KeyValueCluster` was recreated with a new UID. That is

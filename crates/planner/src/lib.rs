@@ -9,7 +9,7 @@
 //! volumes, and `loss` detects lost data. `processes` adapts the planner to nodes that run without Kubernetes.
 //! `hosts` keeps replicas on different hosts, `tolerance` computes which failures the ring survives, and
 //! `evictions` allows drains accordingly. `sickness` interprets the faults that nodes report, and `hibernation`
-//! stops all pods.
+//! stops all pods. `upgrade` handles clusters that are too old for a rolling upgrade.
 //!
 //! `migration` replaces volumes that no longer match the spec, or whose nodes are `displaced`. `spread` decides
 //! where the new volumes may be. `hand_off` decides whether a node's data moves to other nodes before its volume
@@ -39,6 +39,7 @@ mod rollout;
 mod sickness;
 mod spread;
 mod tolerance;
+mod upgrade;
 mod volume_check;
 mod volumes;
 mod workload;
@@ -61,7 +62,7 @@ pub use volume_check::CheckOutcome;
 
 use action::Recovery;
 use dynamo::moves::{self, MoveError, Step};
-use dynamo::ring::Ring;
+use dynamo::ring::{DATA_LEVEL, Ring};
 use dynamo::token::HashKey;
 use std::collections::BTreeSet;
 use uuid::Uuid;
@@ -229,6 +230,9 @@ fn decide_with_ring(
     is_possible: &dyn Fn(&Action) -> bool,
     waiting: &mut Vec<Reason>,
 ) -> Option<Action> {
+    if ring.level < DATA_LEVEL {
+        return upgrade::raise_level(desired, observed, workload, ring, waiting);
+    }
     let mut gone = desired_ring::gone_members(desired, observed, workload, ring);
     // Gone members that must not be replaced yet, because their retained volumes may have the only copy of some writes.
     let awaited = loss::members_to_await(desired, observed, ring, &gone, waiting);
@@ -307,8 +311,8 @@ fn next_ring_step(
     moves::advance(ring, &desired_ring::with_current_shares(not_shrinking, ring), &reports)
 }
 
-/// Returns the pods whose nodes report an older epoch than the published one. Also returns those whose nodes have an earlier
-/// cluster's data, which they can adopt only after they receive the ring.
+/// Returns the pods whose nodes report an older epoch than the published one. Also returns those whose nodes can use their
+/// data only after they receive the ring.
 fn lagging_pods(desired: &Desired, observed: &Observed) -> Vec<String> {
     let Some(ring) = observed.ring() else {
         return Vec::new();
@@ -317,8 +321,8 @@ fn lagging_pods(desired: &Desired, observed: &Observed) -> Vec<String> {
         node.status.epoch < ring.epoch && node.cluster.is_none_or(|cluster| cluster == desired.cluster)
     };
     // Here, `quarantine` is the status of a node that cannot use its data yet.
-    let waits_to_adopt =
-        |pod: &Pod| pod.quarantine().is_some_and(|quarantine| desired_ring::is_adopting(ring, quarantine));
-    let behind = observed.pods.iter().filter(|pod| pod.serving().is_some_and(is_behind) || waits_to_adopt(pod));
+    let awaits_ring =
+        |pod: &Pod| pod.quarantine().is_some_and(|quarantine| desired_ring::awaits_ring(ring, quarantine));
+    let behind = observed.pods.iter().filter(|pod| pod.serving().is_some_and(is_behind) || awaits_ring(pod));
     behind.map(|pod| pod.name.clone()).collect()
 }

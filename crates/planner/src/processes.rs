@@ -56,8 +56,6 @@ impl Desired {
             replicas,
             has_temporary_node: false,
             partitions,
-            // A new ring gets the highest data level that its members support. An existing ring keeps its level.
-            level: None,
             quorums,
             copy_bytes_per_second,
             // Client writes are allowed, and no keys are evicted.

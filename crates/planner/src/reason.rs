@@ -236,13 +236,6 @@ pub enum Reason {
         /// The desired replication factor.
         n: u8,
     },
-    /// A member has not reported that it supports the requested data level.
-    LevelUnread {
-        /// Name of the member.
-        member: String,
-        /// The requested level.
-        level: u32,
-    },
     /// A rebalance is waiting for members.
     Move(moves::Reason),
     /// No ring can be planned for the spec.
@@ -403,7 +396,6 @@ impl Reason {
             Self::VolumeMayHoldRing { .. } => "VolumeMayHoldRing",
             Self::Pacing => "Pacing",
             Self::TooFewForFactor { .. } => "TooFewForFactor",
-            Self::LevelUnread { .. } => "LevelUnread",
             Self::Move(moves::Reason::Connecting { .. }) => "Connecting",
             Self::Move(moves::Reason::Copying { .. }) => "Copying",
             Self::Move(moves::Reason::Acknowledging { .. }) => "Acknowledging",

@@ -13,7 +13,7 @@ use super::{
 };
 use annulus_proto::v1::quarantine;
 use dynamo::moves;
-use dynamo::ring::{DATA_LEVEL_1, Ring};
+use dynamo::ring::Ring;
 use dynamo::token::HashKey;
 use std::collections::BTreeSet;
 
@@ -48,9 +48,18 @@ fn newest_node_ring<'a>(desired: &Desired, observed: &'a Observed) -> Option<(&'
     observed
         .pods
         .iter()
-        .filter_map(|pod| Some((pod.name.as_str(), pod.serving()?.ring.as_deref()?)))
+        .filter_map(|pod| Some((pod.name.as_str(), verified_ring(pod)?)))
         .filter(|(_, node_ring)| node_ring.cluster == desired.cluster)
         .max_by_key(|(_, node_ring)| node_ring.epoch)
+}
+
+/// Returns the ring that was fetched from a pod's node, if the operator has signed it.
+fn verified_ring(pod: &Pod) -> Option<&Ring> {
+    match &pod.node {
+        Observation::Serving(node) => node.ring.as_deref(),
+        Observation::Quarantine(quarantine) if quarantine.has_old_level() => quarantine.ring.as_deref(),
+        Observation::Quarantine(_) | Observation::Unreachable(_) => None,
+    }
 }
 
 /// Restores `candidate`, the newest ring found so far, once every node that could hold a newer ring has responded. `from` says
@@ -67,7 +76,7 @@ fn restore<'a>(
     // Match members to pods by name, not by incarnation. If the pod reports another incarnation, the member's volume is gone, and so
     // is any ring on it.
     let has_responded = |name: &str| {
-        let is_conclusive = |pod: &Pod| pod.serving().is_some() || pod.quarantine().is_some_and(can_be_ignored);
+        let is_conclusive = |pod: &Pod| pod.serving().is_some() || has_reported_ring(pod);
         observed.pods.iter().any(|pod| pod.name == name && is_conclusive(pod))
     };
     // Skip members that a scale-in has decommissioned. Such a member cannot hold a newer ring than the remaining members, because
@@ -97,7 +106,7 @@ fn restore<'a>(
 fn has_reported_ring(pod: &Pod) -> bool {
     match &pod.node {
         Observation::Serving(node) => node.status.epoch == 0 || node.ring.is_some(),
-        Observation::Quarantine(quarantine) => can_be_ignored(quarantine),
+        Observation::Quarantine(quarantine) => can_be_ignored(quarantine) || verified_ring(pod).is_some(),
         Observation::Unreachable(_) => false,
     }
 }
@@ -142,16 +151,7 @@ fn create_first_ring<'a>(
         waiting.push(Reason::RingDamaged { why: why.clone() });
         return Recovery::Wait(None);
     }
-    let supported = observed
-        .pods
-        .iter()
-        .filter_map(Pod::serving)
-        .map(desired_ring::supported_level)
-        .min()
-        .unwrap_or(DATA_LEVEL_1);
-    // Cap the data level at what all nodes support. A higher desired level is set later, when all members can read it.
-    let level = desired.level.map_or(supported, |level| level.min(supported));
-    let wanted_ring = hosts::for_new_ring(desired, observed, desired_ring::with_members(desired, members, level));
+    let wanted_ring = hosts::for_new_ring(desired, observed, desired_ring::with_members(desired, members));
     match moves::create_ring(desired.cluster, new_hash_key, &wanted_ring) {
         Ok(ring) => Recovery::Act(Action::CreateRing(Box::new(ring))),
         Err(error) => {
@@ -173,6 +173,10 @@ fn founding_member<'a>(
     };
     let node = match &pod.node {
         Observation::Serving(node) => node,
+        // If the node's ring had a valid signature, it would be restored instead.
+        Observation::Quarantine(quarantine) if quarantine.has_old_level() => {
+            return Err(Reason::RingUnverified { member: name });
+        }
         Observation::Quarantine(quarantine) => return Err(desired_ring::quarantine_reason(pod, quarantine)),
         Observation::Unreachable(why) => {
             return Err(Reason::NoAnswer { pod: name, why: why.clone() });

@@ -11,7 +11,6 @@ use super::{
 };
 use crate::crd::{Backup, Continuous, KeyValueCluster};
 use crate::location::{Location, LocationError, is_backup_name};
-use dynamo::ring::DATA_LEVEL_ARCHIVE;
 use k8s_openapi::api::batch::v1::{
     CronJob, CronJobSpec, Job, JobSpec, JobTemplateSpec, PodFailurePolicy, PodFailurePolicyOnExitCodesRequirement,
     PodFailurePolicyOnPodConditionsPattern, PodFailurePolicyRule,
@@ -281,8 +280,7 @@ pub fn wants_archive(cluster: &KeyValueCluster) -> bool {
 
 /// Builds the Job that writes the continuous archive. Its name depends on its whole spec, so that any change replaces it.
 fn archiver(cluster: &KeyValueCluster, defaults: &Defaults) -> Option<Job> {
-    let level = cluster.status.as_ref()?.data_level?.unsigned_abs();
-    let backup = cluster.spec.backup.as_ref().filter(|_| wants_archive(cluster) && level >= DATA_LEVEL_ARCHIVE)?;
+    let backup = cluster.spec.backup.as_ref().filter(|_| wants_archive(cluster))?;
     let parameters = JobParameters {
         task: Task::Archive(cluster.continuous()?),
         location: &Location::parse(&backup.to).ok()?,

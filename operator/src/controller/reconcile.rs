@@ -19,7 +19,7 @@ use crate::nodes::NodeClient;
 use crate::observe::{ObserveError, Snapshot, observe};
 use crate::ownership::template_editor;
 use crate::users::tenants;
-use crate::validate::{SpecError, check_eviction, check_pods, validate};
+use crate::validate::{SpecError, check_pods, validate};
 use annulus_planner::{Desired, Evictions, ObjectsState, Plan, StoredRing, VolumeCheck};
 use dynamo::token::HashKey;
 use k8s_openapi::jiff::Timestamp;
@@ -100,9 +100,7 @@ async fn reconcile_cluster(operator: &Operator, cluster: &KeyValueCluster) -> Re
     let owners_error = executor.update_claim_owners(desired_unless_paused).await.err();
 
     let applied = writes.into_result(jobs_error.or(owners_error));
-    // `check_eviction` concerns the eviction of keys, not of pods.
-    let eviction_error = check_eviction(cluster, snapshot.observed.ring()).err();
-    let spec_error = desired.err().or(pods_error).or(rejection_error).or(jobs_spec_error).or(eviction_error);
+    let spec_error = desired.err().or(pods_error).or(rejection_error).or(jobs_spec_error);
     report_status(operator, cluster, &snapshot, &plan, spec_error.as_ref(), &applied, &jobs).await?;
     applied?;
 

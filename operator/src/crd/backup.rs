@@ -34,7 +34,7 @@ pub struct Backup {
     #[schemars(length(min = 1, max = 253))]
     pub secret_name: Option<String>,
     /// Archives changes every few seconds, for `spec.restore.until` and for standbys. `{}` or no value selects the defaults.
-    /// Needs data level 6. The fields `schedule`, `keep`, `keepDays` and `now` apply only to RDB backups.
+    /// The fields `schedule`, `keep`, `keepDays` and `now` apply only to RDB backups.
     #[serde(default, deserialize_with = "null_as_default", skip_serializing_if = "Option::is_none")]
     pub continuous: Option<Continuous>,
     /// Backup schedule in five-field cron format, in UTC. For example, `0 3 * * *` is daily at 03:00. If unset, backups are taken

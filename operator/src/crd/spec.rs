@@ -76,24 +76,14 @@ pub struct KeyValueClusterSpec {
             .message("spec.partitions may only be raised, because partitions can be split but not merged; keep it, or create another cluster with fewer and copy the data")
     )]
     pub partitions: i32,
-    /// Format level of the stored data. It is never lowered, and earlier releases cannot read levels newer than they support.
-    /// Level 2 adds collections that are limited only by disk size. Level 3 adds hash field expiry. Level 4 completes interrupted
-    /// cross-slot commands such as `RENAME`, and bounds the metadata of each key. Level 5 adds atomic transactions across hash slots,
-    /// consistent backups, eviction, read-only standbys, ordered hash fields, and sharded storage, which can reclaim space on a full
-    /// disk. Level 6 adds exactly-once transactions, the continuous archive, JSON, Bloom filters, large bitmaps and `lru` eviction, and
-    /// frees the space of expired keys while a node is down. Default: the newest level for a new cluster; an upgraded cluster keeps
-    /// its level.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(range(min = 1, max = 6))]
-    pub data_level: Option<i32>,
     /// Default read and write quorums, for requests that do not specify their own.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub consistency: Option<Consistency>,
     /// Settings of each node's persistent volume.
     #[serde(default)]
     pub storage: Storage,
-    /// Makes the cluster a cache: nodes delete keys before their disks fill. Requires data level 5. Changes take effect without
-    /// a restart. Default: no eviction, so writes are rejected when the disks are full.
+    /// Makes the cluster a cache: nodes delete keys before their disks fill. Changes take effect without a restart.
+    /// Default: no eviction, so writes are rejected when the disks are full.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub eviction: Option<Eviction>,
     /// `Host` puts the replicas of each key on different hosts, as far as there are hosts. `Pod` ignores hosts. A change moves
@@ -210,8 +200,8 @@ pub struct Consistency {
 #[serde(rename_all = "camelCase")]
 pub struct Eviction {
     /// Evicts any key (`allkeys`), or only keys with an expiry (`volatile`). The order is least recently used (`lru`), least recently
-    /// modified (`lrm`), or soonest expiry (`ttl`). `lru` requires data level 6, and `lfu` is an alias of it. `noeviction`
-    /// is the same as omitting `spec.eviction`.
+    /// modified (`lrm`), or soonest expiry (`ttl`). `lfu` is an alias of `lru`. `noeviction` is the
+    /// same as omitting `spec.eviction`.
     pub policy: EvictionPolicy,
     /// A node evicts while its live data exceeds this percentage of its usable space. A higher value means more compaction.
     /// Default: 70.
@@ -335,9 +325,9 @@ pub enum PipelineOrder {
     Full,
 }
 
-/// How `EXEC` handles keys in several hash slots. `Atomic` makes the transaction atomic, and requires data level 5. `Batch` executes
-/// the transaction slot by slot, unless it follows a `WATCH` at level 5. `Refuse` returns a `CROSSSLOT` error as Redis Cluster does,
-/// also for scripts and commands such as `RENAME`. Default: `Atomic` if the cluster was created at level 5, otherwise `Batch`.
+/// How `EXEC` handles keys in several hash slots. `Atomic` makes the transaction atomic. `Batch` executes the transaction slot by
+/// slot, unless it follows a `WATCH`. `Refuse` returns a `CROSSSLOT` error as Redis Cluster does, also for scripts and commands such
+/// as `RENAME`. Default: `Atomic`.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CrossSlotTransactions {
     /// Cross-slot transactions are atomic.

@@ -72,7 +72,7 @@ pub struct KeyValueClusterStatus {
     /// The currently published ring.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ring: Option<RingStatus>,
-    /// The current data level.
+    /// Version of the format in which the nodes write their data.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub data_level: Option<i32>,
     /// The memory request and limit of a node if `spec.resources` is unset. A cluster that was created before version 0.8.0 has none: its

@@ -88,6 +88,7 @@ pub(super) async fn query_nodes(
         match &mut pod.node {
             Observation::Serving(serving) if nodes.trusts(&signed) => serving.ring = parsed,
             Observation::Serving(serving) => serving.has_unverified_ring = true,
+            Observation::Quarantine(quarantine) if quarantine.has_old_level() && !nodes.trusts(&signed) => {}
             // Skip the signature check: the ring may be that of a deleted cluster, whose signing keys were deleted with it.
             Observation::Quarantine(quarantine) => quarantine.ring = parsed,
             Observation::Unreachable(_) => {}

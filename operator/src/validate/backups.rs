@@ -4,7 +4,6 @@ use super::{SpecError, check_range};
 use crate::crd::{Continuous, KeyValueCluster};
 use crate::location::{Location, is_backup_name};
 use crate::{build, quantity, schedule};
-use dynamo::ring::DATA_LEVEL_ARCHIVE;
 use k8s_openapi::jiff::Timestamp;
 
 /// Maximum of `spec.backup.keep` and `spec.backup.keepDays`.
@@ -50,14 +49,6 @@ pub fn check_backups(cluster: &KeyValueCluster) -> Result<(), SpecError> {
     let Some(schedule) = &backup.schedule else { return Ok(()) };
     let next = schedule::next(schedule, Timestamp::UNIX_EPOCH);
     next.map(drop).map_err(|source| SpecError::Schedule { schedule: schedule.clone(), source })
-}
-
-/// Describes why `spec.backup.continuous` has no effect, if the data level is too low. RDB backups continue.
-pub(super) fn ineffective_archive(cluster: &KeyValueCluster) -> Option<String> {
-    let level = cluster.status.as_ref()?.data_level?;
-    (build::wants_archive(cluster) && level.unsigned_abs() < DATA_LEVEL_ARCHIVE).then(|| {
-        format!("spec.backup.continuous needs data level {DATA_LEVEL_ARCHIVE}, and nothing is archived at level {level}; raise spec.dataLevel")
-    })
 }
 
 /// Returns whether `spec.backup` is set, but enables neither the archive nor a schedule.

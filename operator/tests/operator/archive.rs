@@ -17,7 +17,6 @@ const URL: &str = "s3://backups/demo";
 /// Returns a cluster whose archiver has just been created.
 fn archiving() -> JobsWorld {
     let mut world = JobsWorld::with_ring(&json!({"backup": {"to": URL, "continuous": {}}}));
-    world.status().data_level = Some(6);
     assert_eq!(world.reconcile().create.len(), 1);
     world
 }
@@ -55,7 +54,6 @@ fn continuous_without_a_value_enables_the_archive() {
     {
         let (mut world, applied) = (JobsWorld::with_ring(spec), json!({"spec": applied}).to_string());
         world.cluster.annotations_mut().insert("kubectl.kubernetes.io/last-applied-configuration".into(), applied);
-        world.status().data_level = Some(6);
         assert_eq!((world.reconcile().create.len(), policy(&world).key_log), (is_archived.into(), is_archived));
         assert_eq!(has_only_manual_backups(&world.cluster), !is_archived);
     }
@@ -130,7 +128,6 @@ fn archiver_starts_after_the_initial_restore() {
     let mut world = JobsWorld::new(&json!({"backup": backup, "restore": {"from": URL}}));
     world.reconcile();
     world.status().ring = Some(RingStatus { epoch: 1, partitions: 16, members: 3 });
-    world.status().data_level = Some(6);
     assert_eq!(world.reconcile().create.len(), 1);
     // The pod reports its recovery point before Kubernetes marks the Job as complete.
     report(&mut world, json!({"name": "archive", "percent": 100, "upTo": time(0)}));
@@ -142,18 +139,6 @@ fn archiver_starts_after_the_initial_restore() {
     let arguments = arguments(&world.reconcile().create.remove(0).spec.unwrap().template);
     assert_eq!(arguments[..5].join(" "), format!("archive --to={URL} --interval=2s --keep-days=3 --workers=8"));
     assert!(policy(&world).key_log);
-}
-
-#[test]
-fn low_data_level_is_reported_and_does_not_stop_backups() {
-    let mut world = JobsWorld::with_ring(&json!({"backup": {"to": URL, "continuous": {}, "now": "one"}}));
-    world.status().data_level = Some(5);
-    world.reconcile();
-    assert_eq!((world.observed.jobs.len(), world.observed.jobs[0].task.as_str()), (1, "backup"));
-    assert_eq!(check_backups(&world.cluster), Ok(()));
-    assert!(ineffective_fields(&world.cluster, None).unwrap().contains("raise spec.dataLevel"));
-    world.status().data_level = Some(6);
-    assert_eq!((world.reconcile().create.len(), ineffective_fields(&world.cluster, None)), (1, None));
 }
 
 #[test]

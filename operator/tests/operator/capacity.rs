@@ -5,9 +5,9 @@
 use crate::backups::cluster as resource_with_spec;
 use crate::status::compute_status;
 use crate::world::World;
-use annulus_operator::validate::{SpecError, check_eviction, validate};
+use annulus_operator::validate::validate;
 use annulus_planner::{Action, Desired, Observation, Observed, Plan, VolumeCheck, plan};
-use dynamo::ring::{DATA_LEVEL_POLICY, EvictionOrder, Ring, from_json, to_json};
+use dynamo::ring::{EvictionOrder, from_json, to_json};
 use dynamo::token::HashKey;
 use serde_json::json;
 
@@ -99,9 +99,11 @@ fn all_volumes_grow_by_half_when_one_is_three_quarters_full() {
 }
 
 #[test]
-fn the_eviction_policy_is_published_in_the_ring_and_requires_data_level_5() {
+fn the_eviction_policy_is_published_in_the_ring() {
     let spec = json!({"storage": {"size": "1Gi", "maxSize": "8Gi"}, "eviction": {"policy": "allkeys-lrm"}});
-    let (mut resource, mut world) = (resource_with_spec(&spec), World::at_level(DATA_LEVEL_POLICY));
+    let mut resource = resource_with_spec(&spec);
+    let mut world = World::new(3, 1);
+    world.converge();
     // The volumes have already grown beyond the size in the spec.
     resource.status.get_or_insert_default().volume_size = Some("2Gi".to_owned());
     let default_image = Some("node:1");
@@ -113,25 +115,19 @@ fn the_eviction_policy_is_published_in_the_ring_and_requires_data_level_5() {
     let found = (eviction.order, eviction.threshold_percent, eviction.volume_bytes);
     let default_threshold_percent = 70;
     assert_eq!(found, (EvictionOrder::AllkeysLrm, default_threshold_percent, Some(2 * GIB)));
-    assert_eq!(check_eviction(&resource, Some(&ring)), Ok(()));
-    assert_eq!(check_eviction(&resource, Some(&Ring { level: 4, ..ring })), Err(SpecError::EvictionLevel));
 }
 
-/// Nodes of version 0.6.0 reject a ring with an LRU policy.
 #[test]
-fn lru_and_its_alias_need_data_level_6() {
-    for (name, requested, at_level_5) in [
-        ("allkeys-lru", EvictionOrder::AllkeysLru, EvictionOrder::AllkeysLrm),
-        ("allkeys-lfu", EvictionOrder::AllkeysLru, EvictionOrder::AllkeysLrm),
-        ("volatile-lru", EvictionOrder::VolatileLru, EvictionOrder::VolatileTtl),
-        ("volatile-lfu", EvictionOrder::VolatileLru, EvictionOrder::VolatileTtl),
+fn lfu_is_an_alias_of_lru() {
+    for (name, expected) in [
+        ("allkeys-lru", EvictionOrder::AllkeysLru),
+        ("allkeys-lfu", EvictionOrder::AllkeysLru),
+        ("volatile-lru", EvictionOrder::VolatileLru),
+        ("volatile-lfu", EvictionOrder::VolatileLru),
     ] {
         let resource = resource_with_spec(&json!({"eviction": {"policy": name}}));
         let policy = validate(&resource, Some("node:1")).unwrap().policy;
-        let order_at = |level| policy.at_level(level).eviction.unwrap().order;
-        assert_eq!((order_at(6), order_at(5)), (requested, at_level_5));
-        let check_at = |level| check_eviction(&resource, Some(&Ring { level, ..Ring::default() }));
-        assert_eq!((check_at(6), check_at(5)), (Ok(()), Err(SpecError::LruLevel(at_level_5.name()))));
+        assert_eq!(policy.eviction.unwrap().order, expected);
     }
 }
 

@@ -6,11 +6,11 @@
 //! `KeyValueCluster`, so that only the volumes remain. The operator then *adopts* the volumes: it reuses the ring stored on them.
 //!
 //! `config_map` holds the published ring, whose `target` is set during a rebalance. `workload` is the `StatefulSet`. A `silent` pod
-//! does not respond. `node.level` is the highest data level that a node supports.
+//! does not respond.
 
 use crate::world::World;
 use annulus_planner::Reason;
-use dynamo::ring::{DATA_LEVEL_MAX, Quorums};
+use dynamo::ring::Quorums;
 use dynamo::token::PartitionCount;
 use proptest::prelude::*;
 
@@ -78,47 +78,6 @@ fn reverted_scale_in_reinstates_leaving_members() {
     world.desired.replicas = 5;
     world.converge();
     assert!(!world.actions[actions_before..].contains(&"ScaleWorkload/Shrink"));
-}
-
-#[test]
-fn data_level_is_raised_once_every_member_supports_it() {
-    let mut world = World::new(3, 61);
-    world.converge();
-    assert_eq!(world.ring().unwrap().level, 1);
-    world.desired.level = Some(2);
-    for ordinal in 0..3 {
-        let plan = world.tick();
-        // This reason means that a member cannot read the requested level.
-        assert_eq!(plan.waiting[0].code(), "LevelUnread");
-        assert_eq!(world.ring().unwrap().level, 1);
-        world.volumes.get_mut(&ordinal).unwrap().node.level = 2;
-    }
-    world.converge();
-    assert_eq!(world.ring().unwrap().level, 2);
-    world.desired.level = Some(1);
-    world.converge();
-    assert_eq!(world.ring().unwrap().level, 2, "the data level is never lowered");
-}
-
-#[test]
-fn new_cluster_starts_at_a_data_level_that_its_nodes_support() {
-    let mut world = World::new(3, 62);
-    world.desired.level = Some(2);
-    (0..10).for_each(|_| drop(world.tick()));
-    assert_eq!(world.tick().waiting[0].code(), "LevelUnread");
-    assert_eq!(world.ring().unwrap().level, 1);
-    world.volumes.values_mut().for_each(|volume| volume.node.level = 2);
-    world.converge();
-    assert_eq!(world.ring().unwrap().level, 2);
-}
-
-#[test]
-fn data_level_is_capped_at_the_newest_that_the_operator_supports() {
-    let mut world = World::new(3, 63);
-    world.tick();
-    world.volumes.values_mut().for_each(|volume| volume.node.level = DATA_LEVEL_MAX + 1);
-    world.converge();
-    assert_eq!(world.ring().unwrap().level, DATA_LEVEL_MAX);
 }
 
 #[test]

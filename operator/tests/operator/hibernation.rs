@@ -106,7 +106,6 @@ fn jobs_stop_and_only_those_of_the_spec_start_again() {
     let backup = json!({"to": "pvc://a/b", "schedule": "0 3 * * *", "continuous": {}, "now": "one"});
     let mut world =
         JobsWorld::with_ring(&json!({"backup": backup, "restore": {"from": "pvc://a/c", "onlyMissing": true}}));
-    world.status().data_level = Some(6);
     let request = json!({"id": "1", "command": {"backup": {}}}).to_string();
     world.cluster.annotations_mut().insert(REQUEST_ANNOTATION.to_owned(), request);
     assert_eq!(world.reconcile().create.len(), 4);
@@ -148,7 +147,6 @@ fn hibernated_cluster_is_not_ready_if_its_volumes_are_missing_or_outdated() {
 fn archiver_runs_until_the_nodes_stop() {
     let mut world =
         JobsWorld::with_ring(&json!({"hibernate": true, "backup": {"to": "pvc://a/b", "continuous": {}}}));
-    world.status().data_level = Some(6);
     world.observed.are_nodes_running = true;
     assert_eq!(world.reconcile().create.len(), 1);
     assert!(world.reconcile().delete.is_empty());

@@ -4,7 +4,7 @@ use crate::fake_api::{ApiServer, UID, owner};
 use crate::rbac::{cluster, defaults, run_operator, store_cluster};
 use crate::users::Fixture;
 use annulus_operator::build::{client_service, network_policy};
-use annulus_operator::validate::{check_eviction, ineffective_fields, validate};
+use annulus_operator::validate::{ineffective_fields, validate};
 use serde_json::{Value, json};
 
 #[test]
@@ -54,9 +54,8 @@ async fn source_ranges_restrict_each_ip_family_of_the_service() {
 
 #[test]
 fn noeviction_is_the_default() {
-    let cluster = cluster(json!({"eviction": {"policy": "noeviction"}, "dataLevel": 1}));
+    let cluster = cluster(json!({"eviction": {"policy": "noeviction"}}));
     assert_eq!(validate(&cluster, Some("node")).unwrap().policy.eviction, None);
-    assert_eq!(check_eviction(&cluster, None), Ok(()));
 }
 
 #[tokio::test]

@@ -62,8 +62,7 @@ fn with_spec(spec: &Value) -> KeyValueCluster {
     assert_eq!(check_backups(&cluster), Ok(()));
     if cluster.spec.restore.is_none() {
         let ring = Some(RingStatus { epoch: 1, partitions: 64, members: 3 });
-        cluster.status =
-            Some(KeyValueClusterStatus { ring, data_level: Some(6), ..KeyValueClusterStatus::default() });
+        cluster.status = Some(KeyValueClusterStatus { ring, ..KeyValueClusterStatus::default() });
     }
     cluster
 }

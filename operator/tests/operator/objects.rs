@@ -231,7 +231,7 @@ fn pipeline_order_is_passed_only_if_set() {
 }
 
 #[test]
-fn cross_slot_setting_is_passed_only_if_set_and_atomic_needs_level_5() {
+fn cross_slot_setting_is_passed_only_if_set() {
     let with = |fields: &str| PLAIN.replace("  storage:", &format!("{fields}\n  storage:"));
     let flag = |fields: &str| {
         let arguments = node_container(&built(&with(fields))).args.unwrap();
@@ -240,19 +240,6 @@ fn cross_slot_setting_is_passed_only_if_set_and_atomic_needs_level_5() {
     assert_eq!(flag("  redis: {}"), None);
     assert_eq!(flag("  redis: {crossSlotTransactions: Batch}").as_deref(), Some("batch"));
     assert_eq!(flag("  redis: {crossSlotTransactions: Atomic}").as_deref(), Some("atomic"));
-    for (level_in_spec, level_in_status, rejected_level) in [
-        (None, None, None),
-        (None, Some(5), None),
-        (Some(5), Some(4), None),
-        (Some(4), None, Some(4)),
-        (None, Some(3), Some(3)),
-    ] {
-        let mut cluster = cluster(&with("  redis: {crossSlotTransactions: Atomic}"));
-        cluster.spec.data_level = level_in_spec;
-        cluster.status =
-            Some(KeyValueClusterStatus { data_level: level_in_status, ..KeyValueClusterStatus::default() });
-        assert_eq!(validate(&cluster, DEFAULT_IMAGE).err(), rejected_level.map(SpecError::AtomicBelowLevel));
-    }
 }
 
 /// Covers the usual pod customizations, and the Service settings that external clients need.

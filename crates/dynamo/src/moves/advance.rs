@@ -27,10 +27,9 @@ pub fn advance(ring: &Ring, desired: &DesiredRing, reports: &Reports) -> Result<
     let mut change = Change::default();
     let n_differs = next.quorums.n != desired.quorums.n;
     next.quorums = desired.quorums;
-    next.level = ring.level.max(desired.level);
     next.copy_bytes_per_second = desired.copy_bytes_per_second;
-    // The policy says whether client writes are refused, and how keys are evicted. Low data levels do not support it.
-    next.policy = desired.policy.at_level(next.level);
+    // The policy says whether client writes are refused, and how keys are evicted.
+    next.policy = desired.policy;
     let members_differ = membership::update(&mut next, desired, &mut change)?;
     if members_differ || n_differs {
         membership::retarget(&mut next, ring.epoch + 1);

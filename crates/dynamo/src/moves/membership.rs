@@ -6,7 +6,7 @@
 use super::{Change, DesiredMember, DesiredRing, MoveError};
 use crate::claim::{self, Candidate};
 use crate::preference::{Location, MemberIndex, preference_lists};
-use crate::ring::{DATA_LEVEL_ATOMIC, Member, MemberState, Placement, Ring, Target};
+use crate::ring::{DATA_LEVEL, Member, MemberState, Placement, Ring, Target};
 use crate::token::HashKey;
 use std::collections::BTreeSet;
 use uuid::Uuid;
@@ -27,13 +27,11 @@ pub fn create_ring(cluster: Uuid, hash_key: HashKey, desired: &DesiredRing) -> R
     let mut ring = Ring {
         cluster,
         epoch: 1,
-        level: desired.level,
-        // Only a ring that is created at data level 5 (`DATA_LEVEL_ATOMIC`) or higher records its initial level.
-        created_at_level: Some(desired.level).filter(|level| *level >= DATA_LEVEL_ATOMIC),
+        level: DATA_LEVEL,
+        created_at_level: Some(DATA_LEVEL),
         quorums: desired.quorums,
         copy_bytes_per_second: desired.copy_bytes_per_second,
-        // The settings for read-only mode and eviction. Below data level 5, `at_level` returns the defaults.
-        policy: desired.policy.at_level(desired.level),
+        policy: desired.policy,
         hash_key,
         members,
         partitions: Vec::new(),

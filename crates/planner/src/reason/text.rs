@@ -55,9 +55,6 @@ impl fmt::Display for Reason {
             Self::TooFewForFactor { members, n } => {
                 write!(f, "replicationFactor {n} needs {n} members; there are {members}")
             }
-            Self::LevelUnread { member, level } => {
-                write!(f, "spec.dataLevel {level} is pending until {member} responds and supports it")
-            }
             Self::Move(reason) => reason.fmt(f),
             Self::Unplannable { why } => write!(f, "no ring can be planned: {why}"),
             Self::NoProof { pod, why } => write!(f, "{pod} cannot be removed yet: {why}"),

@@ -5,7 +5,6 @@ use crate::world::World;
 use annulus_operator::crd::{BackupStatus, JobPhase, JobStatus, KeyValueCluster, Restore, RestoreStatus};
 use annulus_operator::jobs::JobReport;
 use annulus_planner::plan;
-use dynamo::ring::DATA_LEVEL_POLICY;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
 
@@ -80,24 +79,14 @@ fn the_last_backup_before_a_loss_stays_in_the_status() {
     assert_eq!((found.lost_data, found.backup_before_loss.as_deref()), (None, Some("monday")));
 }
 
-/// A ring's *policy* restricts client writes, and requires the data level `DATA_LEVEL_POLICY`. A standby's policy is read-only until
-/// the standby is promoted.
+/// A ring's *policy* restricts client writes. A standby's policy is read-only until the standby is promoted.
 #[test]
 fn a_promoted_standby_is_available_only_once_its_nodes_accept_writes() {
-    let (mut world, mut cluster) = (World::at_level(DATA_LEVEL_POLICY), cluster());
+    let (mut world, mut cluster) = (World::new(3, SEED), cluster());
     world.desired.policy.read_only = true;
     world.converge();
     world.desired.policy.read_only = false;
     assert_eq!(condition(&update_status(&world, &mut cluster, 100), "Available"), ("False", "ReadOnly", 100));
     world.converge();
     assert_eq!(condition(&update_status(&world, &mut cluster, 101), "Available"), ("True", "QuorumsUp", 101));
-}
-
-/// Nodes of earlier releases would refuse a ring that has a policy.
-#[test]
-fn a_ring_of_an_earlier_data_level_has_no_policy() {
-    let mut world = World::at_level(DATA_LEVEL_POLICY - 1);
-    world.desired.policy.read_only = true;
-    world.converge();
-    assert!(!dynamo::ring::to_json(world.ring().unwrap()).contains("policy"));
 }

@@ -125,19 +125,6 @@ impl World {
         }
     }
 
-    /// Returns a converged cluster of three nodes at this data level. A world from `new` has level 1.
-    pub fn at_level(level: u32) -> Self {
-        let (replicas, seed) = (3, 1);
-        let mut world = Self::new(replicas, seed);
-        world.converge();
-        // `node.level` is the highest level that a node supports.
-        world.volumes.values_mut().for_each(|volume| volume.node.level = level);
-        world.desired.level = Some(level);
-        world.converge();
-        assert_eq!(world.ring().unwrap().level, level);
-        world
-    }
-
     fn next_uid(&mut self) -> String {
         self.last_uid += 1;
         format!("uid-{}", self.last_uid)

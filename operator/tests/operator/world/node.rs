@@ -5,7 +5,7 @@
 
 use annulus_proto::v1::{Moved, NodeStatus, Quarantine, SignedRing, Symptom, Synced, quarantine};
 use dynamo::preference::MemberIndex;
-use dynamo::ring::{Placement, Ring};
+use dynamo::ring::{DATA_LEVEL, Placement, Ring};
 use rand::RngExt;
 use rand::rngs::StdRng;
 use std::collections::{BTreeMap, BTreeSet};
@@ -39,9 +39,28 @@ pub struct FakeNode {
     pub certificate_error: String,
     /// The error that it reports for its users file.
     pub users_error: String,
-    /// Highest data level that it supports. Zero stands for the first release, which does not report a level.
-    pub level: u32,
+    /// The release of its current pod.
+    pub release: Release,
     pub faults: Faults,
+}
+
+/// The release of a node's image.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Release {
+    #[default]
+    This,
+    Previous,
+    Older,
+}
+
+impl Release {
+    fn version(self) -> &'static str {
+        match self {
+            Self::This => annulus_version::VERSION,
+            Self::Previous => annulus_proto::previous::VERSION,
+            Self::Older => "0.6.0",
+        }
+    }
 }
 
 /// What a node reports while it or a peer is sick.
@@ -72,8 +91,15 @@ impl FakeNode {
         match (self.corrupt, self.cluster == cluster || self.ring.is_none()) {
             (true, _) => Some(quarantine::Reason::Corrupt),
             (false, false) => Some(quarantine::Reason::OtherCluster),
+            (false, true) if self.ring.as_ref().is_some_and(|ring| self.refuses_level(ring)) => {
+                Some(quarantine::Reason::OldDataLevel)
+            }
             (false, true) => None,
         }
+    }
+
+    fn refuses_level(&self, ring: &Ring) -> bool {
+        self.release == Release::This && ring.level < DATA_LEVEL
     }
 
     /// Initializes a member of a new cluster's first ring. The cluster is empty, so the node has its partitions without copying.
@@ -86,7 +112,8 @@ impl FakeNode {
     /// node with another cluster's data accepts `ring` only if both clusters hash keys alike (`hash_key`). The node then joins the new
     /// cluster.
     pub fn install(&mut self, ring: &Ring) -> u64 {
-        if self.corrupt {
+        let is_adopting = self.cluster != ring.cluster && self.ring.is_some();
+        if self.corrupt || (self.refuses_level(ring) && !is_adopting) {
             return 0;
         }
         if self.cluster != ring.cluster {
@@ -159,7 +186,8 @@ impl FakeNode {
             leftover_partitions: u32::try_from(self.leftover_count(&listed)).unwrap(),
             certificate_error: self.certificate_error.clone(),
             users_error: self.users_error.clone(),
-            level: self.level,
+            version: self.release.version().to_owned(),
+            protocol: if self.release == Release::This { annulus_proto::PROTOCOL } else { 0 },
             ..NodeStatus::default()
         }
     }
