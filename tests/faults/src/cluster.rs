@@ -371,7 +371,6 @@ impl Cluster {
         let (node_count, partitions) = (self.processes.count, PartitionCount::new(PARTITIONS)?);
         let desired =
             Desired::for_processes(CLUSTER, "node", self.size, partitions, quorums, COPY_BYTES_PER_SECOND);
-        let desired = Desired { level: self.level, ..desired };
         let nodes = (0..).zip(self.nodes.iter().zip(&statuses)).map(|(ordinal, (node, status))| Process {
             ordinal,
             peer_address: node.net.endpoint(PEER_PORT),

@@ -154,7 +154,7 @@ impl Supervisor {
         let eviction =
             self.settings.eviction.map(|order| Eviction { order, threshold_percent, volume_bytes: None });
         let policy = Policy { eviction, key_log: self.settings.key_log, ..Policy::default() };
-        Ok(Desired { delete_on_scale_in: true, level: self.settings.data_level, policy, ..desired })
+        Ok(Desired { delete_on_scale_in: true, policy, ..desired })
     }
 
     /// Starts and stops processes to match the count that the planner has chosen. Returns whether the right number of
