@@ -146,7 +146,6 @@ impl ActionExecutor<'_> {
                 self.patch::<StatefulSet>(&self.cluster.name_any(), &patch, "retry annotation").await?;
             }
             Action::KeepClaims { uid } => {
-                // The `StatefulSet` was left by an earlier cluster with the same name. Its PVCs must survive its deletion.
                 let policy = serde_json::json!({"whenDeleted": "Retain"});
                 let patch = serde_json::json!({"metadata": {"uid": uid}, "spec": {"persistentVolumeClaimRetentionPolicy": policy}});
                 self.patch::<StatefulSet>(&self.cluster.name_any(), &patch, "PVC retention policy").await?;

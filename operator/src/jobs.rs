@@ -7,6 +7,7 @@
 //! A cluster with `spec.restore.follow` is a *standby*: it blocks clients, and *follows* another cluster by restoring its archive or backups.
 
 mod archive;
+pub mod held;
 
 use crate::build::{self, Defaults, FINGERPRINT_ANNOTATION, JobPurpose, PROGRESS_PORT, RequestError};
 use crate::crd::{

@@ -4296,8 +4296,8 @@ spec:
                 type: string
               conditions:
                 description: |-
-                  Conditions: Ready, Available, Progressing, Degraded, Rebalancing, DataLost, VolumesLeft, Valid, AuthRequired,
-                  CertificatesValid, UsersValid, TenantsIsolated, FaultTolerant and Balanced.
+                  Conditions: Ready, Available, Progressing, Degraded, Rebalancing, DataLost, VolumesLeft, ReleaseTooOld, Valid,
+                  AuthRequired, CertificatesValid, UsersValid, TenantsIsolated, FaultTolerant and Balanced.
                 items:
                   description: >-
                     Condition contains details for one aspect of the current state of this API

@@ -57,6 +57,7 @@ pub fn explain(resource: &Resource, ring: Option<&Ring>, events: &[ClusterEvent]
             "Valid" => is_true && condition.reason != "BackupsOnDemand",
             "Available" | "AuthRequired" | "CertificatesValid" | "UsersValid" | "TenantsIsolated"
             | "FaultTolerant" | "Balanced" => is_true,
+            "ReleaseTooOld" if status.waiting.contains(&condition.message) => true,
             // `Progressing` is false both when there is nothing to do and when manual action is needed, so check the reason.
             "Progressing" => condition.reason == "Settled",
             // The remaining conditions, such as `Degraded`, report a problem when they are true.

@@ -31,7 +31,7 @@ pub enum Action {
     },
     /// Make Kubernetes retry the creation of pods that it has refused.
     RetryPods,
-    /// Make the volume claims survive the deletion of a `StatefulSet` that an earlier cluster of the same name has left behind.
+    /// Make the volume claims survive the deletion of a `StatefulSet`: that of a held cluster, or of an earlier one of the same name.
     KeepClaims {
         /// UID of the `StatefulSet`.
         uid: String,
@@ -161,7 +161,8 @@ impl Action {
             Self::ApplyObjects { .. } => "updating the Kubernetes objects to match the spec".to_owned(),
             Self::ScaleWorkload { replicas, .. } => format!("changing the number of pods to {replicas}"),
             Self::RetryPods => "retrying to create the missing pods".to_owned(),
-            Self::KeepClaims { .. } | Self::DeleteWorkload { .. } | Self::AdoptRing { .. } => {
+            Self::KeepClaims { .. } => "making the PVCs outlive the StatefulSet".to_owned(),
+            Self::DeleteWorkload { .. } | Self::AdoptRing { .. } => {
                 "taking over the volumes of an earlier cluster with this name".to_owned()
             }
             Self::RecreateWorkload { .. } => "recreating the StatefulSet, while its pods keep running".to_owned(),

@@ -77,6 +77,8 @@ pub struct Observed {
     pub stored_ring: StoredRing,
     /// The ring epoch in the `KeyValueCluster`'s status. A value above zero proves that this cluster has had a ring.
     pub known_epoch: u64,
+    /// Whether the status shows that the cluster was too old for a rolling upgrade when it was last observed.
+    pub was_too_old: bool,
     /// Whether a ring was published less than a second ago.
     pub published_recently: bool,
     /// Name and UID of each pod that has lost the cluster's labels, so that the `StatefulSet` and the Services ignore it.
@@ -125,6 +127,8 @@ pub struct Workload {
     pub decommissioned: BTreeSet<Uuid>,
     /// For compare-and-swap.
     pub resource_version: String,
+    /// Whether its retention policy deletes the volume claims with it, as in a `StatefulSet` of version 0.3.0 or earlier.
+    pub deletes_claims: bool,
     /// The message with which Kubernetes refuses to create more pods.
     pub refused: Option<String>,
     /// Seconds since the operator last made Kubernetes retry the creation of pods, if ever.

@@ -58,6 +58,7 @@ pub use proof::{Proof, prove_removable};
 pub use reason::{GIVE_UP_ANNOTATION, Reason, TRUST_RINGS_ANNOTATION, rebind_command};
 pub use spread::{Crowded, Spread};
 pub use tolerance::{Domain, Failure, Outage, can_spread, worst_failures};
+pub use upgrade::is_held;
 pub use volume_check::CheckOutcome;
 
 use action::Recovery;
@@ -128,7 +129,8 @@ fn plan_with(
     });
     waiting.sort();
     waiting.dedup();
-    let lagging = if desired.paused { Vec::new() } else { lagging_pods(desired, observed) };
+    // Only the operator of a held cluster's own release writes rings that its nodes are sure to understand.
+    let lagging = if desired.paused || is_held(observed) { Vec::new() } else { lagging_pods(desired, observed) };
     Plan { action, waiting, lagging }
 }
 
@@ -139,8 +141,8 @@ fn decide_repair(
     waiting: &mut Vec<Reason>,
 ) -> Option<Action> {
     let workload = observed.workload.as_ref().filter(|_| !hibernation::is_due(desired, observed))?;
-    // A failed write may have been applied, so the observed ring may be outdated.
-    if failed.is_some_and(Action::writes_ring) {
+    // A failed write may have been applied, so the observed ring may be outdated. A held cluster is not repaired.
+    if failed.is_some_and(Action::writes_ring) || is_held(observed) {
         return None;
     }
     let is_repair = |action: &Action| match (action, failed) {
@@ -172,6 +174,9 @@ fn decide(
     new_hash_key: HashKey,
     waiting: &mut Vec<Reason>,
 ) -> Option<Action> {
+    if is_held(observed) {
+        return upgrade::hold(desired, observed, waiting);
+    }
     // A deleted cluster of the same name may have left its `StatefulSet` and pods behind.
     if let Some(orphaned) = observed.orphaned_workload.as_ref().filter(|_| observed.ring().is_none()) {
         return adopt::delete_orphaned_workload(orphaned, waiting);

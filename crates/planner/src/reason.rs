@@ -18,6 +18,8 @@ pub const GIVE_UP_ANNOTATION: &str = "annulus.dev/give-up";
 /// A reason why the operator is waiting.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Reason {
+    /// The cluster is too old for a rolling upgrade, so it is [held](crate::is_held).
+    ReleaseTooOld,
     /// `spec.paused` is set.
     Paused,
     /// A pod's node has not responded, or the pod does not exist yet.
@@ -365,6 +367,7 @@ impl Reason {
     #[must_use]
     pub fn code(&self) -> &'static str {
         match self {
+            Self::ReleaseTooOld => "ReleaseTooOld",
             Self::Paused => "Paused",
             Self::NoAnswer { .. } => "NodeSilent",
             Self::JoinerSilent { .. } => "JoinerSilent",
@@ -437,7 +440,11 @@ impl Reason {
     pub fn is_persistent(&self) -> bool {
         matches!(
             self,
-            Self::Paused | Self::DataLost { .. } | Self::VolumesReleased { .. } | Self::VolumeOnWrongHost { .. }
+            Self::ReleaseTooOld
+                | Self::Paused
+                | Self::DataLost { .. }
+                | Self::VolumesReleased { .. }
+                | Self::VolumeOnWrongHost { .. }
         )
     }
 
@@ -446,7 +453,8 @@ impl Reason {
     pub fn needs_help(&self) -> bool {
         matches!(
             self,
-            Self::ForeignData { .. }
+            Self::ReleaseTooOld
+                | Self::ForeignData { .. }
                 | Self::ZoneUnknown { .. }
                 | Self::PodsRefused { .. }
                 | Self::JobRefused { .. }

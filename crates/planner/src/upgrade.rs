@@ -1,13 +1,46 @@
 //! Upgrades a cluster that is too old for a rolling upgrade.
 //!
-//! Nodes of this release serve only under a ring of the current data level. Under an earlier level they wait in quarantine, until the
-//! planner raises the level.
+//! This release serves only under a ring of the current data level, and only beside itself and the previous release. An older cluster
+//! is therefore *held*: its pod template, ring and other objects stay as they are, so that its nodes keep serving. The hold ends when
+//! the cluster hibernates. It then resumes with this release, whose nodes wait in quarantine until the planner has raised the level.
 
-use super::{Action, Desired, Observed, Pod, Quarantine, Reason, Workload, desired_ring, rollout, workload};
-use annulus_proto::PROTOCOL;
+use super::{
+    Action, Desired, Observed, Pod, Quarantine, Reason, Workload, desired_ring, hibernation, rollout, workload,
+};
+use annulus_proto::{PROTOCOL, previous};
 use dynamo::moves::Change;
 use dynamo::ring::{DATA_LEVEL, Ring};
 use std::collections::BTreeSet;
+
+/// Returns whether the cluster is held. If the nodes do not show their release, [`Observed::was_too_old`] decides.
+#[must_use]
+pub fn is_held(observed: &Observed) -> bool {
+    let is_stopped = observed.workload.as_ref().is_none_or(|workload| workload.replicas == 0)
+        && observed.pods.iter().all(|pod| pod.terminating);
+    // Beside a node of this release, an old node is merely a pod with the wrong image, which a rolling restart can correct.
+    let is_upgraded =
+        |pod: &Pod| runs_this_release(pod) && pod.serving().is_some_and(|node| node.status.epoch > 0);
+    if is_stopped || observed.pods.iter().any(is_upgraded) {
+        return false;
+    }
+    let is_supported = |pod: &Pod| runs_this_release(pod) || can_roll(observed, pod);
+    let has_old_node = observed.pods.iter().any(|pod| pod.serving().is_some() && !is_supported(pod));
+    has_old_node || (observed.was_too_old && !all_pods_run(observed, is_supported))
+}
+
+/// Chooses the next action for a held cluster.
+pub(super) fn hold(desired: &Desired, observed: &Observed, waiting: &mut Vec<Reason>) -> Option<Action> {
+    // Otherwise the volumes would be deleted with the cluster, whatever its spec says by then.
+    if let Some(workload) = observed.workload.as_ref().filter(|workload| workload.deletes_claims) {
+        return Some(Action::KeepClaims { uid: workload.uid.clone() });
+    }
+    if hibernation::is_due(desired, observed) {
+        return hibernation::decide(observed, waiting);
+    }
+    waiting.push(Reason::ReleaseTooOld);
+    report_unresponsive(desired, observed, waiting);
+    None
+}
 
 /// Chooses the next action under a ring of an earlier data level: starts the pods, and then raises the level. Nothing else is
 /// decided meanwhile, because the nodes report nothing about their data.
@@ -32,6 +65,15 @@ pub(super) fn raise_level(
 fn runs_this_release(pod: &Pod) -> bool {
     pod.serving().is_some_and(|node| node.status.protocol >= PROTOCOL)
         || pod.quarantine().is_some_and(Quarantine::has_old_level)
+}
+
+/// Whether a pod's node can take part in a rolling upgrade: it runs a supported release, under a ring of the current level.
+fn can_roll(observed: &Observed, pod: &Pod) -> bool {
+    pod.serving().is_some_and(|node| {
+        let ring = node.ring.as_deref().or(observed.ring());
+        previous::is_supported_status(&node.status)
+            && ring.map_or(!observed.was_too_old, |ring| ring.level == DATA_LEVEL)
+    })
 }
 
 /// Whether some pod has reported a release that satisfies `is_accepted`, and no pod may be running another one. Pods of the same

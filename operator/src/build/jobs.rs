@@ -114,6 +114,11 @@ pub enum RequestError {
     /// The request needs running nodes.
     #[error("the cluster is hibernated; remove spec.hibernate, and repeat the command")]
     Hibernated,
+    /// A node image that is too old may ignore the safeguards of a restore.
+    #[error(
+        "the cluster runs a release that is too old; upgrade it as the condition ReleaseTooOld says, and repeat the command"
+    )]
+    ReleaseTooOld,
     /// The location is invalid.
     #[error(transparent)]
     Location(#[from] LocationError),

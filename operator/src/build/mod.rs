@@ -157,7 +157,7 @@ pub struct DesiredObjects {
 }
 
 impl DesiredObjects {
-    /// Keeps the existing pod template. This is used if the template from the spec is invalid or was rejected.
+    /// Keeps the existing pod template. This is used if the cluster is held, or the template from the spec is invalid or was rejected.
     pub fn keep_pod_template(&mut self, existing: &StatefulSet) {
         let (Some(spec), Some(kept)) = (&mut self.stateful_set.spec, &existing.spec) else { return };
         spec.template = kept.template.clone();

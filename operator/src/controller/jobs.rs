@@ -3,7 +3,7 @@
 use super::Operator;
 use crate::apply::{ActionExecutor, ApplyError};
 use crate::crd::{JobPhase, KeyValueCluster};
-use crate::jobs::{self, DesiredJobs, JobReport};
+use crate::jobs::{self, DesiredJobs, JobReport, held};
 use crate::observe::{self, ObservedJob};
 use crate::validate::{SpecError, check_backups};
 use crate::{build, credentials, events};
@@ -95,7 +95,12 @@ async fn try_reconcile_jobs(
     operator.with_cache(cluster, |cache| cache.stalls.update(&mut observed.jobs, Timestamp::now()));
     observed.are_nodes_running =
         executor.snapshot.observed.workload.as_ref().is_some_and(|workload| workload.replicas > 0);
-    let desired = DesiredJobs::within(cluster, &operator.defaults, &limit_ranges);
+    let is_held = annulus_planner::is_held(&executor.snapshot.observed);
+    let stateful_set = executor.snapshot.stateful_set.as_ref();
+    let desired = match is_held {
+        true => held::desired(cluster, &operator.defaults, &limit_ranges, stateful_set, &observed),
+        false => DesiredJobs::within(cluster, &operator.defaults, &limit_ranges),
+    };
     outcome.refusals = jobs::refusals(&observed);
     if may_write {
         // Backup and restore pods are *guests*: they connect to the nodes with their own credentials, but are not ring members.
@@ -109,6 +114,7 @@ async fn try_reconcile_jobs(
         }
         let has_ring = executor.snapshot.observed.ring().is_some();
         let plan = match is_spec_valid {
+            true if is_held => held::plan(cluster, &desired, &observed),
             true => jobs::plan(cluster, &desired, &observed, has_ring, is_resync_due),
             false => jobs::plan_for_invalid_spec(cluster, &observed),
         };

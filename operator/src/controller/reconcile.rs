@@ -20,7 +20,7 @@ use crate::observe::{ObserveError, Snapshot, observe};
 use crate::ownership::template_editor;
 use crate::users::tenants;
 use crate::validate::{SpecError, check_pods, validate};
-use annulus_planner::{Desired, Evictions, ObjectsState, Plan, StoredRing, VolumeCheck};
+use annulus_planner::{Desired, Evictions, ObjectsState, Plan, StoredRing, VolumeCheck, is_held};
 use dynamo::token::HashKey;
 use k8s_openapi::jiff::Timestamp;
 use kube::runtime::controller::Action;
@@ -326,8 +326,8 @@ fn plan_action(desired: &Desired, snapshot: &Snapshot, nodes: &NodeClient) -> Pl
 }
 
 /// Compares the observed objects with the desired ones, and records the result in `snapshot`. Objects that the API server has
-/// rejected are not compared. The existing pod template is kept if the `StatefulSet` was rejected or the spec's pod settings are
-/// invalid. Returns the validation error of the pod settings, if any.
+/// rejected are not compared. The existing pod template is kept if the cluster is held, the `StatefulSet` was rejected, or the
+/// spec's pod settings are invalid. Returns the validation error of the pod settings, if any.
 fn compare_objects(
     operator: &Operator,
     cluster: &KeyValueCluster,
@@ -343,6 +343,9 @@ fn compare_objects(
     });
     if let Some(existing) = &snapshot.stateful_set {
         desired_objects.keep_storage_class(existing);
+        if is_held(&snapshot.observed) {
+            desired_objects.keep_pod_template(existing);
+        }
         if pods_error.is_some() || rejections.contains("StatefulSet", &cluster.name_any()) {
             desired_objects.keep_pod_template(existing);
             snapshot.observed.migration.check = VolumeCheck::Failing("the spec of the pods is invalid".to_owned());

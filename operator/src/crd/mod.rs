@@ -28,7 +28,7 @@ pub use spec::{
 };
 pub use status::{
     DATA_LOST, HIBERNATED, KeyValueClusterStatus, LastRebalance, LostData, NodeDisk, NodeVersion, NodeVolume,
-    RebalanceStatus, RingStatus, SickNode,
+    RELEASE_TOO_OLD, RebalanceStatus, RingStatus, SickNode,
 };
 pub use storage::{
     HostChangePolicy, SpreadStatus, Storage, StorageOrigin, StorageStatus, VolumePolicy, VolumeSettings,

@@ -8,6 +8,9 @@ use super::{
     TenantStatus, WorstFailure,
 };
 use annulus_planner::GIVE_UP_ANNOTATION;
+use annulus_proto::previous;
+use annulus_version::VERSION;
+use dynamo::ring::DATA_LEVEL;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use kube::ResourceExt;
 use schemars::JsonSchema;
@@ -17,6 +20,8 @@ use uuid::Uuid;
 
 /// Type of the condition that reports the loss of all replicas of some data.
 pub const DATA_LOST: &str = "DataLost";
+/// Type of the condition that reports that the cluster is [held](annulus_planner::is_held).
+pub const RELEASE_TOO_OLD: &str = "ReleaseTooOld";
 /// The reason of the conditions that do not apply while all pods are stopped on purpose.
 pub const HIBERNATED: &str = "Hibernated";
 
@@ -28,8 +33,8 @@ pub struct KeyValueClusterStatus {
     /// Rebalancing, Degraded, Paused, Hibernating or Hibernated.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub phase: Option<String>,
-    /// Conditions: Ready, Available, Progressing, Degraded, Rebalancing, DataLost, VolumesLeft, Valid, AuthRequired,
-    /// CertificatesValid, UsersValid, TenantsIsolated, FaultTolerant and Balanced.
+    /// Conditions: Ready, Available, Progressing, Degraded, Rebalancing, DataLost, VolumesLeft, ReleaseTooOld, Valid,
+    /// AuthRequired, CertificatesValid, UsersValid, TenantsIsolated, FaultTolerant and Balanced.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub conditions: Vec<Condition>,
     /// Generation of the spec that this status reflects.
@@ -256,6 +261,23 @@ pub struct LastRebalance {
     /// Time when the rebalance finished.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub finished_at: Option<Time>,
+}
+
+impl KeyValueClusterStatus {
+    /// Returns whether the cluster was too old for a rolling upgrade when this status was written, by an operator of any release.
+    #[must_use]
+    pub fn shows_old_release(&self) -> bool {
+        let is_among =
+            |text: &str, versions: &[&str]| text.split(' ').next().is_some_and(|v| versions.contains(&v));
+        let operator = self.operator_version.as_deref().unwrap_or_default();
+        if is_among(operator, &[VERSION]) {
+            return self.conditions.iter().any(|found| found.type_ == RELEASE_TOO_OLD && found.status == "True");
+        }
+        let mut versions = self.node_versions.iter().map(|node| node.version.as_str()).chain([operator]);
+        let can_roll = self.data_level.map(i32::unsigned_abs) == Some(DATA_LEVEL)
+            && versions.all(|version| is_among(version, &[VERSION, previous::VERSION]));
+        self.ring.is_some() && !can_roll
+    }
 }
 
 impl KeyValueCluster {

@@ -25,7 +25,7 @@ pub use stranded::StrandedSince;
 
 use crate::api_server::describe_error;
 use crate::build::{self, DesiredObjects, FINGERPRINT_ANNOTATION};
-use crate::crd::{JobStatus, KeyValueCluster, LostData, StorageStatus};
+use crate::crd::{JobStatus, KeyValueCluster, KeyValueClusterStatus, LostData, StorageStatus};
 use crate::nodes::NodeClient;
 use crate::rejection::Rejections;
 use crate::{ownership, quantity};
@@ -181,7 +181,6 @@ pub async fn observe(
     let is_being_created = is_being_created(&stored, known_epoch, stateful_set.is_some(), &observed_pods);
     // Check that the leftover volumes in the status still exist, but only when the stable objects are also read again.
     let leftover = released::leftover(client, cluster, is_being_created, cached.is_none()).await?;
-    let volumes_in_use = released::in_use(&pods, &observed_pods, &claims);
     // `objects` and `published_recently` are placeholders, which are set later in the reconciliation.
     let mut observed = Observed {
         objects: ObjectsState::Outdated,
@@ -192,6 +191,7 @@ pub async fn observe(
         volumes,
         stored_ring: stored,
         known_epoch,
+        was_too_old: cluster.status.as_ref().is_some_and(KeyValueClusterStatus::shows_old_release),
         published_recently: false,
         unlabelled,
         predecessors,
@@ -211,6 +211,7 @@ pub async fn observe(
     Ok(Snapshot {
         is_rotating_ca: nodes.credentials.as_ref().is_some_and(|credentials| credentials.is_rotating_ca),
         problems,
+        volumes_in_use: released::in_use(&pods, &observed.pods, &claims),
         observed,
         stateful_set,
         volume_size: objects::volume_size(&claims),
@@ -219,7 +220,6 @@ pub async fn observe(
         volume_check: storage.successor,
         check_volumes: storage.check_volumes,
         volumes_checked: evicted.is_some(),
-        volumes_in_use,
         leftover,
         stable,
         edited: Vec::new(),

@@ -43,6 +43,7 @@ pub(super) fn workload(stateful_set: &StatefulSet, now: Timestamp) -> Workload {
         revision: revision.unwrap_or_default(),
         decommissioned: decommissioned.split(',').filter_map(|text| Uuid::parse_str(text).ok()).collect(),
         resource_version: stateful_set.resource_version().unwrap_or_default(),
+        deletes_claims: deletes_claims(stateful_set),
         refused: None,
         // Time since the operator last made Kubernetes retry the creation of pods.
         retried_seconds: annotations
@@ -52,18 +53,20 @@ pub(super) fn workload(stateful_set: &StatefulSet, now: Timestamp) -> Workload {
     }
 }
 
+fn deletes_claims(stateful_set: &StatefulSet) -> bool {
+    let policy =
+        stateful_set.spec.as_ref().and_then(|spec| spec.persistent_volume_claim_retention_policy.as_ref());
+    policy.is_some_and(|policy| policy.when_deleted.as_deref() == Some("Delete"))
+}
+
 /// Describes a `StatefulSet` that a deleted cluster left behind, and the PVCs that would be deleted with the `StatefulSet`.
 pub(super) fn orphaned_workload(stateful_set: &StatefulSet, claims: &[PersistentVolumeClaim]) -> OrphanedWorkload {
     let uid = stateful_set.uid().unwrap_or_default();
-    let policy = stateful_set
-        .spec
-        .as_ref()
-        .and_then(|spec| spec.persistent_volume_claim_retention_policy.as_ref()?.when_deleted.clone());
     let is_owned = |claim: &PersistentVolumeClaim| claim.owner_references().iter().any(|owner| owner.uid == uid);
     // Terminating PVCs count too, because only the `StatefulSet`'s pods keep them from disappearing.
     let owned = claims.iter().filter(|claim| is_owned(claim) || claim.metadata.deletion_timestamp.is_some());
     OrphanedWorkload {
-        deletes_claims: policy.is_some_and(|policy| policy == "Delete"),
+        deletes_claims: deletes_claims(stateful_set),
         owned_claims: owned.map(ResourceExt::name_any).collect(),
         uid,
     }

@@ -6,11 +6,11 @@
 mod placement;
 
 use super::{Health, StatusInput, responding, starting};
-use crate::crd::{AuthMode, DATA_LOST, HIBERNATED, RebalanceStatus};
+use crate::crd::{AuthMode, DATA_LOST, HIBERNATED, RELEASE_TOO_OLD, RebalanceStatus};
 use crate::users::tenants::{self, TenantProblem};
 use crate::validate::{has_only_manual_backups, ineffective_fields, quorums};
 use crate::{build, events};
-use annulus_planner::{Reason, Volume, rebind_command};
+use annulus_planner::{Reason, Volume, is_held, rebind_command};
 use annulus_proto::v1::NodeStatus;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use kube::ResourceExt;
@@ -42,6 +42,7 @@ pub(super) fn conditions(
         rebalancing(input, rebalance),
         data_lost(input),
         volumes_left(input),
+        release_too_old(input),
         valid(input),
         auth_required(input),
         certificates(input),
@@ -305,6 +306,15 @@ fn volumes_left(input: &StatusInput<'_>) -> ConditionValue {
         }
     };
     ConditionValue { type_: "VolumesLeft", is_true, reason, message }
+}
+
+/// The `ReleaseTooOld` condition: the cluster is held. It also records the hold, for when the nodes do not respond.
+fn release_too_old(input: &StatusInput<'_>) -> ConditionValue {
+    let (is_true, reason, message) = match is_held(input.observed) {
+        true => (true, "ClusterHeld", Reason::ReleaseTooOld.to_string()),
+        false => (false, "ReleaseSupported", "no node is too old for this operator".to_owned()),
+    };
+    ConditionValue { type_: RELEASE_TOO_OLD, is_true, reason, message }
 }
 
 /// The `AuthRequired` condition: clients must authenticate.

@@ -38,5 +38,6 @@ mod standby;
 mod status;
 mod stored_ring;
 mod tenants;
+mod upgrade;
 mod users;
 mod world;

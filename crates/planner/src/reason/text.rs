@@ -4,6 +4,7 @@
 
 use super::{GIVE_UP_ANNOTATION, Reason, TRUST_RINGS_ANNOTATION};
 use crate::{LastBackup, Loss};
+use dynamo::ring::DATA_LEVEL;
 use std::fmt;
 use uuid::Uuid;
 
@@ -51,6 +52,11 @@ impl fmt::Display for Reason {
                 "the ring's ConfigMap is corrupt ({why}) and no node has a ring; delete the ConfigMap so that a new ring is created"
             ),
             Self::TenantRefused { why } => f.write_str(why),
+            Self::ReleaseTooOld => write!(
+                f,
+                "a rolling upgrade needs version {0} at data level {DATA_LEVEL}, so the operator does not upgrade, scale or repair this cluster; its nodes keep serving. To upgrade with downtime, remove any old spec.image, set spec.hibernate, wait for the phase Hibernated, and remove spec.hibernate. To upgrade without downtime, first install version {0} and set spec.dataLevel to {DATA_LEVEL}",
+                annulus_proto::previous::VERSION
+            ),
             Self::Pacing => write!(f, "the last ring was published less than a second ago"),
             Self::TooFewForFactor { members, n } => {
                 write!(f, "replicationFactor {n} needs {n} members; there are {members}")

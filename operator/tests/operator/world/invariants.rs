@@ -6,7 +6,7 @@
 
 use super::{World, node};
 use annulus_planner::{Action, Scaling, VolumeCheck};
-use dynamo::ring::{Member, MemberState, Ring};
+use dynamo::ring::{DATA_LEVEL, Member, MemberState, Ring};
 use uuid::Uuid;
 
 impl World {
@@ -21,6 +21,7 @@ impl World {
             }
             Action::PublishRing { ring, .. } => {
                 assert_eq!(ring.epoch, self.ring().unwrap().epoch + 1);
+                assert_eq!(ring.level, DATA_LEVEL, "a ring of an earlier data level is changed");
                 self.check_losses_are_reported(ring);
             }
             Action::RestoreRing { ring, .. } => {

@@ -13,7 +13,7 @@ use annulus_planner::{
 };
 use dynamo::ring::{COPY_BYTES_PER_SECOND, MemberState, Quorums, Ring};
 use dynamo::token::{HashKey, PartitionCount};
-use node::FakeNode;
+use node::{FakeNode, Release};
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};
@@ -61,6 +61,12 @@ pub struct World {
     pub unready_revision: Option<String>,
     /// The desired revision of the pod template. The operator sets it the next time that it writes the `StatefulSet`.
     pub revision: u32,
+    /// The release in the desired pod template. Change it together with `revision`.
+    pub release: Release,
+    /// The release in the pod template of the `StatefulSet`.
+    pub template_release: Release,
+    /// Whether the resource's status shows that the cluster is too old for a rolling upgrade.
+    pub was_too_old: bool,
     pub pods: BTreeMap<u32, FakePod>,
     /// Where each pod runs or would run. Pods without an entry have no known host.
     pub locations: BTreeMap<u32, Location>,
@@ -104,6 +110,9 @@ impl World {
             unready_revision: None,
             generated_objects_up_to_date: false,
             revision: 1,
+            release: Release::This,
+            template_release: Release::This,
+            was_too_old: false,
             pods: BTreeMap::new(),
             locations: BTreeMap::new(),
             evictions: Evictions::AnyOne,
@@ -202,7 +211,7 @@ impl World {
                     .outdated
                     .retain(|other, _| *other != ordinal || self.migration.is_template_outdated);
             }
-            self.volumes.entry(ordinal).or_insert_with(|| FakeVolume {
+            let volume = self.volumes.entry(ordinal).or_insert_with(|| FakeVolume {
                 uid: volume_uid,
                 cluster,
                 node: FakeNode::new(cluster, incarnation),
@@ -210,7 +219,8 @@ impl World {
                 stranded: false,
                 deleted: false,
             });
-            let stranded = self.volumes[&ordinal].stranded || self.migration.misplaced.contains_key(&ordinal);
+            volume.node.release = self.template_release;
+            let stranded = volume.stranded || self.migration.misplaced.contains_key(&ordinal);
             let unscheduled = stranded.then_some(0);
             let revision = workload.revision.clone();
             let pod =
@@ -334,6 +344,7 @@ impl World {
         self.desired.cluster = Uuid::from_u128(self.rng.random());
         (self.workload, self.config_map, self.status_epoch, self.generated_objects_up_to_date) =
             (None, None, 0, false);
+        self.was_too_old = false;
         self.pods.clear();
     }
 

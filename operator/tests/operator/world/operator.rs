@@ -8,7 +8,7 @@
 
 use super::{FakePod, World};
 use annulus_planner::{
-    Action, ObjectsState, Observation, Observed, Plan, Pod, StoredRing, Volume, VolumeCheck, Workload,
+    Action, ObjectsState, Observation, Observed, Plan, Pod, StoredRing, Volume, VolumeCheck, Workload, is_held,
 };
 use rand::RngExt;
 use std::collections::BTreeSet;
@@ -59,6 +59,7 @@ impl World {
                 Some(Ok(ring)) => StoredRing::Valid { ring: Box::new(ring.clone()), resource_version },
             },
             known_epoch: self.status_epoch,
+            was_too_old: self.was_too_old,
             published_recently: false,
             unlabelled: Vec::new(),
             predecessors: Vec::new(),
@@ -117,10 +118,11 @@ impl World {
         }
     }
 
-    /// Records the ring's epoch and any data loss in the resource's status.
+    /// Records the ring's epoch, any data loss and any hold in the resource's status.
     pub(super) fn write_status(&mut self, plan: &Plan, observed: &Observed) {
         self.status_epoch = self.ring().map_or(self.status_epoch, |ring| ring.epoch);
         self.loss = plan.loss(observed).cloned();
+        self.was_too_old = is_held(observed);
     }
 
     pub(super) fn perform(&mut self, action: Action) {
@@ -192,10 +194,17 @@ impl World {
 
     fn write_workload(&mut self, replicas: u32, decommissioned: BTreeSet<Uuid>) {
         let version = self.workload.as_ref().map_or(0, |w| w.resource_version.parse::<u64>().unwrap()) + 1;
+        let revision = match &self.workload {
+            Some(existing) if is_held(&self.observe()) => existing.revision.clone(),
+            _ => {
+                self.template_release = self.release;
+                format!("r{}", self.revision)
+            }
+        };
         self.workload = Some(Workload {
             replicas,
             replicas_written: Some(replicas),
-            revision: format!("r{}", self.revision),
+            revision,
             decommissioned,
             resource_version: version.to_string(),
             ..Workload::default()
