@@ -25,6 +25,10 @@ replicas: 1
 # instead of a ClusterRole.
 watchNamespaces: []
 
+# Install this version although some clusters are too old for a rolling upgrade. They keep serving with their old image, but are neither
+# scaled nor repaired until you hibernate and resume them. See docs/upgrade.md.
+allowOldClusters: false
+
 # Storage classes with the reclaim policy Retain, such as [topolvm], in which the operator frees the temporary volumes of its checks.
 # List only classes that give each claim storage of its own. The operator then gets the permission to patch all PersistentVolumes.
 freeCheckVolumesIn: []

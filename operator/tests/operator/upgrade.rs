@@ -80,6 +80,13 @@ fn assert_upgrades(world: &mut World) {
 }
 
 #[test]
+fn chart_checks_for_the_release_and_level_that_the_operator_needs() {
+    let template = include_str!("../../../charts/annulus/templates/old-clusters.yaml");
+    assert!(template.contains(&format!("$previous := \"{}\"", annulus_proto::previous::VERSION)));
+    assert!(template.contains(&format!("$level := {DATA_LEVEL} ")));
+}
+
+#[test]
 fn previous_release_is_upgraded_and_rolled_back_one_pod_at_a_time() {
     let mut world = aged(running(1), Release::Previous, DATA_LEVEL);
     let ring = world.ring().cloned();
