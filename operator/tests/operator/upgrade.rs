@@ -1,6 +1,7 @@
 //! Tests upgrades of the operator: a cluster either restarts one pod at a time, or is held until it has hibernated.
 
 mod jobs;
+mod stored_objects;
 
 use crate::backups::cluster;
 use crate::status::compute_status;
