@@ -19,7 +19,7 @@ export ANNULUS_PROGRAMS_BUILT := 1
 
 # Using Clippy as the compiler lets lint and tests share one build. It skips some optimisations, so binaries for users and
 # benchmarks are compiled by rustc.
-TESTS := test test-system test-all ci check lint harnesses plant planted-check rustdoc unit unit-system unit-long documentation page reference sim sim-short soak planted faults faults-short faults-planted sick outage linearizability linearizability-short upgrade life e2e e2e-short e2e-hosts e2e-autoscaler demo-check compat compat-long compat-newest fuzz crds bench-short release-check provider archive versions upgrade-chart arm64 keep-release
+TESTS := test test-system test-all ci check lint harnesses plant planted-check rustdoc unit unit-system unit-long documentation page reference sim sim-short soak planted faults faults-short faults-planted sick outage linearizability linearizability-short upgrade life e2e e2e-short e2e-hosts e2e-autoscaler demo-check compat compat-long compat-newest fuzz crds bench-short release-check provider archive versions upgrade-chart upgrade-chart-old arm64 keep-release
 $(TESTS): export RUSTC_WORKSPACE_WRAPPER := $(CURDIR)/tests/runner/rustc.sh
 # CI builds once, so it needs no incremental compilation. Fewer codegen units mean less work, but
 # also less parallelism on more than two CPUs.
@@ -443,9 +443,13 @@ upgrade: ## Upgrade a ring from a release to the current code and roll it back, 
 upgrade-oldest: ## Upgrade from the oldest version that supports rolling upgrades
 	$(MAKE) --no-print-directory upgrade FROM=0.2.0
 
-.PHONY: upgrade-chart
-upgrade-chart: ## Upgrade the previous release with Helm under load, roll back, upgrade again, and raise the data level
+.PHONY: upgrade-chart upgrade-chart-old
+upgrade-chart: ## Upgrade the previous release with Helm under load, roll back and upgrade again. Then run upgrade-chart-old
 	RELEASED='$(or $(COMMIT),$(FROM))' NODES=1 tests/e2e/run.sh $$(tests/runner/ignored.sh $@)
+	$(MAKE) --no-print-directory upgrade-chart-old
+
+upgrade-chart-old: ## Upgrade version 0.6.0 with Helm under load: its cluster is held, and then upgraded by hibernation
+	RELEASED=0.6.0 NODES=1 tests/e2e/run.sh $$(tests/runner/ignored.sh $@)
 
 .PHONY: arm64
 arm64: ## Test an arm64 node under emulation: in a ring of x86-64 nodes, and on the data of each release

@@ -14,7 +14,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// Returns one field of all objects of a kind in the cluster's namespace.
-async fn list(kvc: &Kvc, kind: &str, field: &str) -> anyhow::Result<String> {
+pub async fn list(kvc: &Kvc, kind: &str, field: &str) -> anyhow::Result<String> {
     kubectl_ok(&["-n", &kvc.namespace, "get", kind, "-o", &format!("jsonpath={{.items[*].{field}}}")], "").await
 }
 
