@@ -106,7 +106,7 @@ test-system: ## Tests that need root and Go: large tests, real faults, lineariza
 CPU_BOUND := sim docs macos-check
 # These run one at a time, because they saturate two CPUs, measure CPU time, or allow no request to time out. `cluster-check` inspects
 # directories that all local clusters share.
-EXCLUSIVE := unit-long planted faults faults-planted sick doctor outage linearizability upgrade-oldest arm64 compat e2e-hosts e2e-autoscaler \
+EXCLUSIVE := unit-long planted faults faults-planted sick doctor outage linearizability arm64 compat e2e-hosts e2e-autoscaler \
 	provider cluster-check
 # These mostly wait, and run concurrently with the remaining end-to-end tests.
 WAITING := versions upgrade-chart dockerfile-check release-check documentation page bench-short
@@ -273,7 +273,7 @@ planted: plant ## Inject known bugs one at a time, and report which checker find
 unit-system: ## Tests that are slow, or need root or redis-server (which this installs). Takes ONLY
 unit-long: ## The slowest tests of backups, standbys, migrations, caches and full disks. Takes ONLY
 unit-system unit-long:
-	tests/setup/packages.sh redis-server=redis-server age=age strace=strace script=bsdutils openssl=openssl
+	tests/setup/packages.sh redis-server=redis-server age=age strace=strace script=bsdutils openssl=openssl faketime=faketime
 	$(BUILD) -q $(PROGRAMS)
 	names=$$(tests/runner/ignored.sh $@ | paste -sd '|'); \
 		tests/runner/nextest.sh --workspace --run-ignored only --filterset "test(/(^|::)($$names)$$/)" $(ONLY)
@@ -297,7 +297,7 @@ faults-planted: plant ## Check that power loss, hangs and rollbacks expose the d
 	$(PLANTED) $(BUILD) -q --bin annulus-node
 	'$(CARGO_TARGET_DIR)/debug/annulus-faults' power-loss-all --planted ack-before-sync \
 		--node '$(CARGO_TARGET_DIR)/planted/debug/annulus-node'
-	'$(CARGO_TARGET_DIR)/debug/annulus-faults' hang --planted timestamp-bounds-ignored \
+	'$(CARGO_TARGET_DIR)/debug/annulus-faults' hang --planted forwarded-timestamp-ignored \
 		--node '$(CARGO_TARGET_DIR)/planted/debug/annulus-node'
 	'$(CARGO_TARGET_DIR)/debug/annulus-faults' dots-rolled-back --planted dot-reuse-after-volume-loss \
 		--node '$(CARGO_TARGET_DIR)/planted/debug/annulus-node'
@@ -427,21 +427,17 @@ dockerfile-check: ## Build the Dockerfile, run a ring in a container, and run th
 
 ##@ Releases and platforms
 
-# The version to upgrade from: the previous release, or another one from docs/upgrade.md.
+# The previous release.
 FROM ?= 0.11.0
 # The commit to record as a release, or to upgrade from instead.
 COMMIT ?=
 
 .PHONY: upgrade
-upgrade: ## Upgrade a ring from a release to the current code and roll it back, under load: make upgrade FROM=0.2.0
+upgrade: ## Upgrade a ring from the previous release to the current code and roll it back, under load
 	$(FAULT_TOOLS)
 	$(BUILD) -q --bin annulus-node --bin annulus-faults
 	released=$$(tests/released/build.sh '$(or $(COMMIT),$(FROM))') && \
 		'$(CARGO_TARGET_DIR)/debug/annulus-faults' upgrade --released "$$released"
-
-.PHONY: upgrade-oldest
-upgrade-oldest: ## Upgrade from the oldest version that supports rolling upgrades
-	$(MAKE) --no-print-directory upgrade FROM=0.2.0
 
 .PHONY: upgrade-chart upgrade-chart-old
 upgrade-chart: ## Upgrade the previous release with Helm under load, roll back and upgrade again. Then run upgrade-chart-old

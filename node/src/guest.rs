@@ -19,7 +19,6 @@ use annulus_proto::v1::{
     GetRingRequest, KeyLogMark, NodeStatus, PollKeyLogRequest, ReadKeyLogRequest, ReadSnapshotRequest, SignedRing,
     SnapshotRequest, StatusRequest,
 };
-use annulus_redis::BackupRegistry;
 use annulus_redis::database::Database;
 use annulus_redis::store::{CommandStore, Consistency, KeyValue};
 use annulus_replication::net::{self, ChannelError, Connector};
@@ -207,25 +206,11 @@ impl Cluster for Guest {
             SnapshotRequest { cluster, incarnation, epoch: view.epoch(), id, step: step.into(), holds_writes };
         let reply = call(CALL_TIMEOUT, client.snapshot(request)).await.map_err(|error| error.to_string())?;
         Ok(StepReply {
-            supports_hold: reply.supports_hold,
             held: Duration::from_micros(reply.held_us),
             hint_targets: decode_ids(&reply.hint_targets),
-            now_ms: Some(reply.now_ms).filter(|&now_ms| now_ms > 0),
+            now_ms: reply.now_ms,
             flushed_until: reply.flushed_until,
         })
-    }
-
-    async fn begin_backup(&self) -> Result<u64, String> {
-        BackupRegistry::begin(&*self.dispatcher).await.map_err(|error| error.to_string())
-    }
-
-    /// Renews the backup's registration, and returns whether the backup was still registered.
-    async fn renew_backup(&self, number: u64) -> Result<bool, String> {
-        BackupRegistry::renew(&*self.dispatcher, number).await.map_err(|error| error.to_string())
-    }
-
-    async fn end_backup(&self, number: u64) -> Result<(), String> {
-        BackupRegistry::end(&*self.dispatcher, number).await.map_err(|error| error.to_string())
     }
 
     async fn flush_times(&self) -> Vec<u64> {
@@ -284,7 +269,7 @@ impl KeyLogs for Guest {
     async fn count_keys(&self) -> Option<u64> {
         let any_replica = Consistency { read: Some(1), strict: true, ..Consistency::default() };
         let counts = Database::of_clients().map(|database| self.dispatcher.key_count(database, any_replica));
-        join_all(counts).await.into_iter().map(|count| count.ok().flatten()).sum()
+        join_all(counts).await.into_iter().map(Result::ok).sum()
     }
 
     async fn read_log(&self, member: MemberIndex, snapshot: u64, position: u64) -> Result<LogPage, String> {

@@ -12,7 +12,6 @@ mod cgroup;
 pub mod control;
 pub mod dispatcher;
 pub mod guest;
-pub mod log_filter;
 pub mod memory;
 pub mod node;
 pub mod open_files;

@@ -1,7 +1,7 @@
 //! `annulus-node`: `serve` runs one node of a ring, `dev` a whole ring on this machine, and `sidecar` a proxy on localhost.
 
 use annulus_node::memory::available_bytes;
-use annulus_node::{log_filter, open_files};
+use annulus_node::open_files;
 use annulus_replication::tasks::build_with_lasting_threads;
 use anyhow::Context;
 use clap::{Parser, Subcommand};
@@ -55,8 +55,7 @@ enum Command {
 
 fn main() -> anyhow::Result<()> {
     annulus_version::init(annulus_version::source_commit!());
-    // The operator sets these variables to check a new volume. They are not flags, because `spec.image` may be an
-    // earlier release, which would reject an unknown flag.
+    // The operator sets these variables to check a new volume.
     if let Ok(needed_mebibytes) = std::env::var("ANNULUS_CHECK_FREE_MIB") {
         check_free_space(Path::new("."), needed_mebibytes.parse().context("parsing ANNULUS_CHECK_FREE_MIB")?)?;
     }
@@ -64,7 +63,7 @@ fn main() -> anyhow::Result<()> {
         check_write(Path::new("."))?;
     }
     let arguments = Arguments::parse();
-    let filter = std::env::var("RUST_LOG").ok().and_then(|filter| log_filter::parse(&filter).ok());
+    let filter = std::env::var("RUST_LOG").ok().and_then(|filter| filter.parse().ok());
     let use_color = std::io::IsTerminal::is_terminal(&std::io::stderr());
     let output = tracing_subscriber::fmt::layer().with_ansi(use_color).with_writer(std::io::stderr);
     // Only the filter may set a maximum level. With a higher one, each disabled message of a library would be matched against the filter.

@@ -24,7 +24,7 @@ use annulus_replication::peers::{
 };
 use annulus_replication::replica::{self, Overlay, Overlays, Replica, maintenance};
 use annulus_replication::ring_state::RingState;
-use annulus_replication::storage::{ActorIds, Committer, DiskMetrics, Engine, EngineError, Keyspace};
+use annulus_replication::storage::{Committer, DiskMetrics, Engine, EngineError, Keyspace};
 use annulus_replication::sync::{AntiEntropy, PartitionCopier, Puller, Snapshots};
 use annulus_replication::tasks::{TaskFailure, Tasks};
 use annulus_replication::timing::READ_LEASE_TERM;
@@ -97,8 +97,6 @@ pub struct Resources {
     pub committer: Committer,
     /// In-memory layers over the engine: a read cache, and the writes that are queued but not yet committed, which reads must see.
     pub overlays: Overlays,
-    /// Source of unique IDs for new actors, the writers in version vectors.
-    pub actor_ids: ActorIds,
     /// The system clock.
     pub wall: SystemClock,
     /// Measures the times in which the process does not run.
@@ -120,13 +118,11 @@ impl Resources {
             committer_overlays.committed(changes, stored.is_ok());
         });
         let committer = committer.map_err(|error| NodeError::Thread("committer", error.to_string()))?;
-        let actor_ids = ActorIds::open(engine.clone(), rand::random())?;
         let stalls = StallMeter::start().map_err(|error| NodeError::Thread("stall meter", error.to_string()))?;
         Ok(Self {
             engine,
             committer,
             overlays,
-            actor_ids,
             wall: Arc::new(|| UNIX_EPOCH.elapsed().unwrap_or_default()),
             stalls,
             tls,
@@ -217,7 +213,7 @@ pub(crate) fn assemble(
     tasks: &Tasks,
 ) -> Result<NodeParts, NodeError> {
     let limits = Arc::new(limits);
-    let Resources { engine, committer, overlays, actor_ids, wall, stalls, tls } = resources;
+    let Resources { engine, committer, overlays, wall, stalls, tls } = resources;
     let connector = net::with_timeout(CONNECT_TIMEOUT, connector);
     let connector = match &tls {
         Some(tls) => tls.connector(connector),
@@ -226,7 +222,7 @@ pub(crate) fn assemble(
     let ring =
         RingState::open(identity.cluster, identity.incarnation, engine.as_ref(), committer.clone(), tls.clone());
     let ring = Arc::new(ring?);
-    let replica_parts = replica::ReplicaParts { engine, committer, overlays, ring: ring.clone(), actor_ids, wall };
+    let replica_parts = replica::ReplicaParts { engine, committer, overlays, ring: ring.clone(), wall };
     let replica = Arc::new(Replica::open(replica_parts, &limits)?);
     let peers = Peers::new(ring.clone(), replica.clone(), connector, limits.clone(), stalls, tasks.clone());
     // `Puller` fetches data from other members. `PartitionCopier` uses it to copy the key ranges of which this node becomes a replica.

@@ -4,6 +4,7 @@
 //!
 //! The node can *adopt* data of another cluster: it assigns the data to its own cluster, and leaves quarantine mode. For this, the
 //! operator must send a ring (the document that lists the members) that descends from the ring stored with the data.
+//! Data whose ring has an earlier data level leaves quarantine mode in the same way.
 
 use crate::config::Limits;
 use crate::control::{RING_BYTES_MAX, check_role};

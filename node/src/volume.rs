@@ -3,6 +3,9 @@
 //! A volume can outlive its cluster. A new cluster can *adopt* the data by sending a ring that *continues* the ring on the volume:
 //! both rings have the same hash key, the random seed with which a cluster hashes its keys. See `docs/contributing/operator.md`.
 //!
+//! Data whose ring has an earlier data level waits for a ring of the current level. The operator publishes that ring once no node of
+//! an earlier release runs.
+//!
 //! An *incarnation* is the UUID of a data directory. It also identifies the node as a ring member. A node that discards its data gets
 //! a new incarnation.
 
@@ -12,7 +15,7 @@ use annulus_replication::ring_state::{self, is_retired};
 use annulus_replication::storage::{
     DataDirectory, DirectoryError, Engine, EngineError, FjallEngine, FjallOptions, Keyspace, ScanRange,
 };
-use dynamo::ring::{Ring, from_json};
+use dynamo::ring::{DATA_LEVEL, Ring, from_json};
 use std::path::Path;
 use uuid::Uuid;
 
@@ -101,28 +104,43 @@ impl Volume {
             }
             engine => engine?,
         };
+        let stored_ring = ring_state::read_ring(&engine)?;
+        let parsed_ring = stored_ring.as_ref().and_then(parse_ring);
         if stored_cluster != cluster {
-            let stored_ring = ring_state::read_ring(&engine)?;
-            let is_ours = stored_ring.as_ref().and_then(parse_ring).is_some_and(|ring| ring.cluster == cluster);
+            let is_ours = parsed_ring.as_ref().is_some_and(|ring| ring.cluster == cluster);
             if !is_ours && (stored_ring.is_some() || !is_empty(&engine)?) {
                 let message = format!("its volume holds the data of cluster {stored_cluster}");
-                let report = report(Reason::OtherCluster, message, stored_ring);
-                let (directory, engine) = (Some(directory), Some(engine));
-                return Ok(Self::Unusable(Box::new(Unusable { report, directory, engine })));
+                return Ok(Self::awaiting_ring(
+                    report(Reason::OtherCluster, message, stored_ring),
+                    directory,
+                    engine,
+                ));
             }
             // Record that the directory now belongs to this cluster. Either it is empty and was created for a cluster that never had
-            // a ring, or the process crashed in `adopt` after storing the new ring.
+            // a ring, or the process crashed in `accept` after storing the new ring.
             directory.bind_cluster(cluster)?;
         }
-        if !is_retired(&engine)? {
+        if is_retired(&engine)? {
+            drop(engine);
+            let before = directory.incarnation();
+            directory.reset()?;
+            tracing::info!(%before, now = %directory.incarnation(), "removed the data of a node that left its ring");
+            let engine = FjallEngine::open(&directory.data(), options)?;
             return Ok(Self::Usable(directory, engine));
         }
-        drop(engine);
-        let before = directory.incarnation();
-        directory.reset()?;
-        tracing::info!(%before, now = %directory.incarnation(), "removed the data of a node that left its ring");
-        let engine = FjallEngine::open(&directory.data(), options)?;
+        if let Some(Ring { level: level @ ..DATA_LEVEL, .. }) = parsed_ring {
+            let message = format!(
+                "its ring has data level {level}; its data is intact, and it serves once the operator has raised the level to \
+                 {DATA_LEVEL}, which needs all nodes of earlier versions to stop"
+            );
+            let report = Report { cluster: Some(cluster), ..report(Reason::OldDataLevel, message, stored_ring) };
+            return Ok(Self::awaiting_ring(report, directory, engine));
+        }
         Ok(Self::Usable(directory, engine))
+    }
+
+    fn awaiting_ring(report: Report, directory: DataDirectory, engine: FjallEngine) -> Self {
+        Self::Unusable(Box::new(Unusable { report, directory: Some(directory), engine: Some(engine) }))
     }
 
     fn unreadable(reason: Reason, error: &DirectoryError) -> Self {
@@ -132,38 +150,43 @@ impl Volume {
 }
 
 impl Report {
-    /// Checks that the data can be adopted with `ring`, which must belong to `cluster` and continue the stored ring.
+    /// Checks that `ring` ends the wait. It must belong to `cluster` and continue the stored ring.
     /// Comparing the hash keys is sufficient, because a cluster's hash key is unique and never changes.
     ///
     /// # Errors
     /// Fails with a human-readable reason.
     pub fn check(&self, cluster: Uuid, ring: &SignedRing) -> Result<(), String> {
-        if self.reason != Reason::OtherCluster {
+        if !matches!(self.reason, Reason::OtherCluster | Reason::OldDataLevel) {
             return Err(self.message.clone());
         }
         let ring = from_json(&ring.document).map_err(|error| error.to_string())?;
         if ring.cluster != cluster {
             return Err(format!("the ring belongs to cluster {}, this node to cluster {cluster}", ring.cluster));
         }
-        match self.ring.as_ref().and_then(parse_ring) {
-            Some(stored_ring) if stored_ring.hash_key == ring.hash_key => Ok(()),
-            _ => Err(format!("{}, which is unrelated to this ring", self.message)),
-        }
+        let stored = self.ring.as_ref().and_then(parse_ring).filter(|stored| stored.hash_key == ring.hash_key);
+        let stored = stored.ok_or_else(|| format!("{}, which is unrelated to this ring", self.message))?;
+        let is_raised = ring.level == DATA_LEVEL && ring.epoch > stored.epoch;
+        if self.reason == Reason::OtherCluster || is_raised { Ok(()) } else { Err(self.message.clone()) }
     }
 }
 
 impl Unusable {
-    /// Adopts the data for the cluster of `ring`, which must have been [checked](Report::check). The volume is usable when it is
-    /// reopened.
+    /// Stores `ring`, which must have been [checked](Report::check), and assigns the data to its cluster. The volume must then be
+    /// opened again.
     ///
     /// # Errors
     /// Fails with [`VolumeError`]. If the ring was already stored, the next [`Volume::open`] completes the adoption.
-    pub fn adopt(self, cluster: Uuid, ring: &SignedRing) -> Result<(), VolumeError> {
+    pub fn accept(self, cluster: Uuid, ring: &SignedRing) -> Result<(), VolumeError> {
         let (Some(directory), Some(engine)) = (self.directory, self.engine) else { return Ok(()) };
         // Store the ring first: after a crash before `bind_cluster`, the ring shows which cluster the data belongs to.
         ring_state::write_ring(&engine, ring)?;
         directory.bind_cluster(cluster)?;
-        tracing::info!(before = ?self.report.cluster, now = %cluster, "adopted the data of another cluster");
+        match self.report.reason {
+            Reason::OldDataLevel => tracing::info!("the data level was raised to {DATA_LEVEL}"),
+            _ => {
+                tracing::info!(before = ?self.report.cluster, now = %cluster, "adopted the data of another cluster")
+            }
+        }
         Ok(())
     }
 }
@@ -253,7 +276,7 @@ mod tests {
         );
         let continuation = ring(new_cluster, incarnation, STORED_HASH_KEY);
         report.check(new_cluster, &continuation).unwrap();
-        unusable.adopt(new_cluster, &continuation).unwrap();
+        unusable.accept(new_cluster, &continuation).unwrap();
         let (directory, engine) = open_usable(temp_dir.path(), new_cluster);
         assert_eq!(directory.incarnation(), incarnation);
         assert!(engine.get(Keyspace::Data, &KEY).unwrap().is_some());
@@ -263,6 +286,39 @@ mod tests {
             Reason::OtherCluster,
             "the data no longer belongs to the old cluster"
         );
+    }
+
+    #[test]
+    fn data_of_an_earlier_level_waits_for_a_later_ring_of_the_current_level() {
+        let (temp_dir, cluster) = (tempfile::tempdir().unwrap(), Uuid::new_v4());
+        let incarnation = populate(temp_dir.path(), cluster);
+        let ring_at = |level, epoch, hash_key| {
+            let ring = parse_ring(&ring(cluster, incarnation, hash_key)).unwrap();
+            SignedRing::unsigned(to_json(&Ring { level, epoch, ..ring }))
+        };
+        let old_ring = ring_at(DATA_LEVEL - 1, 5, STORED_HASH_KEY);
+        ring_state::write_ring(&open_usable(temp_dir.path(), cluster).1, &old_ring).unwrap();
+        let unusable = open_unusable(temp_dir.path(), cluster);
+        let report = &unusable.report;
+        assert_eq!((report.reason, report.incarnation), (Reason::OldDataLevel, Some(incarnation)));
+        assert_eq!(report.ring, Some(old_ring));
+        for (level, epoch, hash_key) in [
+            (DATA_LEVEL - 1, 6, STORED_HASH_KEY),
+            (DATA_LEVEL, 4, STORED_HASH_KEY),
+            (DATA_LEVEL, 5, STORED_HASH_KEY),
+            (DATA_LEVEL, 6, OTHER_HASH_KEY),
+        ] {
+            assert!(
+                report.check(cluster, &ring_at(level, epoch, hash_key)).is_err(),
+                "{level} {epoch} {hash_key}"
+            );
+        }
+        let raised = ring_at(DATA_LEVEL, 6, STORED_HASH_KEY);
+        report.check(cluster, &raised).unwrap();
+        unusable.accept(cluster, &raised).unwrap();
+        let (directory, engine) = open_usable(temp_dir.path(), cluster);
+        assert_eq!(directory.incarnation(), incarnation);
+        assert!(engine.get(Keyspace::Data, &KEY).unwrap().is_some());
     }
 
     #[test]

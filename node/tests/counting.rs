@@ -10,7 +10,7 @@ use annulus_replication::replica::{
     GracePeriod, Hints, Overlay, Replica, ReplicaParts, StoredHint, Table, maintenance, storage_key,
 };
 use annulus_replication::ring_state::RingState;
-use annulus_replication::storage::{ActorIds, Committer, Engine, Keyspace, MemoryEngine, Mutation, Reader};
+use annulus_replication::storage::{Committer, Engine, Keyspace, MemoryEngine, Mutation, Reader};
 use bytes::Bytes;
 use dynamo::anti_entropy::LEAVES;
 use dynamo::hlc::Hlc;
@@ -104,14 +104,13 @@ pub fn open_replica(engine: &Arc<MemoryEngine>) -> (Replica, Committer) {
     let committer = Committer::inline(engine.clone(), &limits, COMMIT_TIME, move |changes, result| {
         overlays_in_callback.committed(changes, result.is_ok());
     });
-    let (cluster_id, node_id, tls, random) = (Uuid::nil(), Uuid::nil(), None, 1);
+    let (cluster_id, node_id, tls) = (Uuid::nil(), Uuid::nil(), None);
     let ring = RingState::open(cluster_id, node_id, engine.as_ref(), committer.clone(), tls).unwrap();
     let parts = ReplicaParts {
         engine: engine.clone(),
         committer: committer.clone(),
         overlays,
         ring: Arc::new(ring),
-        actor_ids: ActorIds::open(engine.clone(), random).unwrap(),
         wall: Arc::new(|| Duration::from_millis(1)),
     };
     (Replica::open(parts, &limits).unwrap(), committer)

@@ -62,9 +62,9 @@ fn writer_process() {
     let first: Vec<u64> = first.split(',').map(|number| number.parse().unwrap()).collect();
     let directory = DataDirectory::open(Path::new(&directory)).unwrap();
     let engine: Arc<dyn Engine> = Arc::new(FjallEngine::open(&directory.data(), &options()).unwrap());
-    // A node seeds its actor IDs with a random number. Use only three seeds, to check that the IDs differ even if a seed repeats.
-    let seed = std::process::id() % 3;
-    let actor_ids = ActorIds::open(engine.clone(), seed).unwrap();
+    // The IDs must differ even if the clock repeats itself or goes back.
+    let now_ms = u64::from(std::process::id() % 3) * 1000;
+    let actor_ids = ActorIds::open(engine.clone(), now_ms).unwrap();
     println!("actor-id {}", actor_ids.next());
     let committer = Committer::start(engine, &Limits::default(), ignore_commits).unwrap();
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
@@ -390,8 +390,8 @@ async fn full_disk_stays_readable_across_restarts_and_accepts_writes_once_freed(
     for _ in 0..3 {
         let (engine, committer) = open();
         // A starting node reserves actor IDs, which is a write. It must succeed on a full disk.
-        let seed = 7;
-        ActorIds::open(engine.clone(), seed).unwrap();
+        let now_ms = 7;
+        ActorIds::open(engine.clone(), now_ms).unwrap();
         assert!(has_all_values(&engine));
         let refused = write_noise(&committer, 0).await;
         assert!(matches!(refused, Err(StorageError::DiskFull { .. })), "{refused:?}");

@@ -53,6 +53,11 @@ if [[ ! -x $promtool ]]; then
   mkdir -p "$unpacked"
   (cd "$work" && chmod 755 . && { apt-get -qq download promtool 2>/dev/null || apt-get -qq download prometheus; } && dpkg -x ./*.deb "$unpacked")
 fi
+# Ignoring the removed value would widen the operator to all namespaces.
+if helm template annulus charts/annulus --set watchNamespace=shop >/dev/null 2>&1; then
+  echo 'the chart ignores watchNamespace' >&2
+  exit 1
+fi
 # The spec of a PrometheusRule is a Prometheus rule file.
 helm template annulus charts/annulus --show-only templates/alerts.yaml --set monitoring.alerts=true,monitoring.runbook=runbook |
   sed '1,/^spec:/d; s/^  //' >"$work/rules.yaml"

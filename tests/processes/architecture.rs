@@ -117,63 +117,65 @@ fn sources(directory: &str) -> anyhow::Result<Vec<(PathBuf, String)>> {
     Ok(sources)
 }
 
+/// Each source directory, with its modules from the lowest layer to the highest.
+const LAYERS: [(&str, &[&str]); 3] = [
+    (
+        "../crates/replication/src",
+        &[
+            "invariant",
+            "tasks",
+            "timing",
+            "clock",
+            "net",
+            "storage",
+            "tls",
+            "ring_state",
+            "replica",
+            "peers",
+            "sync",
+            "quorum",
+            "transactions",
+            "coordinator",
+        ],
+    ),
+    ("../node/src", &["reclamation", "parts", "services", "server", "control", "dispatcher", "node"]),
+    (
+        "../crates/redis/src",
+        &[
+            "glob",
+            "collections",
+            "broker",
+            "json",
+            "hot_keys",
+            "script_cache",
+            "store",
+            "protocol",
+            "previous",
+            "catalogue",
+            "clients",
+            "users",
+            "siblings",
+            "keyspace",
+            "types",
+            "rdb",
+            "commands",
+            "transaction",
+            "scripting",
+            "execution",
+            "dataset",
+            "eviction",
+            "state",
+            "local_commands",
+            "connection",
+            "accept",
+            "fuzz",
+        ],
+    ),
+];
+
 #[test]
 fn modules_depend_only_on_lower_layers() -> anyhow::Result<()> {
-    // Each source directory, with its modules from the lowest layer to the highest.
-    let crates: [(&str, &[&str]); 3] = [
-        (
-            "../crates/replication/src",
-            &[
-                "invariant",
-                "tasks",
-                "timing",
-                "clock",
-                "net",
-                "storage",
-                "tls",
-                "ring_state",
-                "replica",
-                "peers",
-                "sync",
-                "quorum",
-                "transactions",
-                "coordinator",
-            ],
-        ),
-        ("../node/src", &["reclamation", "parts", "services", "server", "control", "dispatcher", "node"]),
-        (
-            "../crates/redis/src",
-            &[
-                "glob",
-                "collections",
-                "broker",
-                "json",
-                "hot_keys",
-                "script_cache",
-                "store",
-                "protocol",
-                "catalogue",
-                "clients",
-                "users",
-                "siblings",
-                "keyspace",
-                "types",
-                "rdb",
-                "commands",
-                "transaction",
-                "scripting",
-                "execution",
-                "dataset",
-                "eviction",
-                "state",
-                "local_commands",
-                "connection",
-                "accept",
-                "fuzz",
-            ],
-        ),
-    ];
-    for (directory, modules) in crates {
+    for (directory, modules) in LAYERS {
         let sources = sources(directory)?;
         for (layer, module) in modules.iter().enumerate() {
             let is_in_module = |path: &Path| {
@@ -255,6 +257,33 @@ fn only_their_owners_write_objects_hints_and_records() -> anyhow::Result<()> {
 }
 
 /// Includes indirect and dev dependencies, so that an edit in one of the two crates never rebuilds the other or its tests.
+/// The modules named `old` read what early data levels have stored. Other code must not need to know those formats.
+#[test]
+fn few_files_call_the_readers_of_old_data() -> anyhow::Result<()> {
+    const CALLERS: [&str; 6] = [
+        "dynamo/src/object/",
+        "redis/src/execution/",
+        "redis/src/lib.rs",
+        "redis/src/types/collection.rs",
+        "replication/src/replica/summary/counters.rs",
+        "node/src/reclamation/due_scanner.rs",
+    ];
+    let directories =
+        ["dynamo", "store", "redis", "replication", "backup"].map(|name| format!("../crates/{name}/src"));
+    for directory in directories.iter().map(String::as_str).chain(["../node/src"]) {
+        for (path, text) in sources(directory)? {
+            let name = path.to_string_lossy();
+            let calls = |line: &str| {
+                line.split(|c: char| !c.is_alphanumeric() && c != '_' && c != ':')
+                    .any(|word| word.starts_with("old::") || word.contains("::old::"))
+            };
+            let may_call = name.contains("tests/") || CALLERS.iter().any(|caller| name.contains(caller));
+            assert!(may_call || !code_lines(&path, &text).any(calls), "{name} calls a reader of old data");
+        }
+    }
+    Ok(())
+}
+
 #[test]
 fn the_store_and_the_redis_front_end_are_independent() -> anyhow::Result<()> {
     let (packages, dependencies) = (packages()?, dependencies()?);

@@ -5,7 +5,6 @@
 use annulus_tests::capacity::eventually;
 use annulus_tests::ring::{Ring, signal};
 use anyhow::{Context, ensure};
-use dynamo::ring::DATA_LEVEL_RECEIPTS;
 use dynamo::token::slot;
 use nix::sys::signal::Signal::{SIGCONT, SIGSTOP};
 use redis::{Cmd, Connection, RedisResult, Value, cmd, pipe};
@@ -106,8 +105,8 @@ fn delayed_write_does_not_overwrite_a_later_one() -> anyhow::Result<()> {
 }
 
 /// Sends transactions to a paused leader, and checks that they do not execute when it resumes. Returns their results.
-fn transact_during_pause(level: u32) -> anyhow::Result<[RedisResult<Value>; 3]> {
-    let mut ring = Ring::start(&["--nodes", "3", "--data-level", &level.to_string()])?;
+fn transact_during_pause() -> anyhow::Result<[RedisResult<Value>; 3]> {
+    let mut ring = Ring::start(&["--nodes", "3"])?;
     let [hash, lock, counter] = ["hash", "lock", "counter"].map(|prefix| find_key(&ring, prefix, |_| true));
     let ((hash, _), (lock, _), (counter, _)) = (hash?, lock?, counter?);
     let mut client = connect(&ring, PAUSED_NODE + 1)?;
@@ -141,15 +140,8 @@ fn transact_during_pause(level: u32) -> anyhow::Result<[RedisResult<Value>; 3]> 
 
 #[test]
 fn transactions_for_a_paused_leader_execute_once_on_the_next() -> anyhow::Result<()> {
-    let results = transact_during_pause(DATA_LEVEL_RECEIPTS)?;
+    let results = transact_during_pause()?;
     ensure!(results.iter().all(|result| matches!(result, Ok(Value::Int(1)))), "{results:?}");
-    Ok(())
-}
-
-#[test]
-fn failed_transactions_do_not_execute_when_the_leader_resumes() -> anyhow::Result<()> {
-    let results = transact_during_pause(DATA_LEVEL_RECEIPTS - 1)?;
-    ensure!(results.iter().any(|result| result.as_ref().is_err_and(|error| error.code() == Some("UNCERTAIN"))));
     Ok(())
 }
 

@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 use std::process::Command;
 
 /// The reasons of the ignored functions that are not meant to run as tests.
-const NOT_TESTS: [&str; 2] = ["prints measurements", "run by other tests as a child process"];
+const NOT_TESTS: [&str; 3] =
+    ["prints measurements", "writes a fixture once", "run by other tests as a child process"];
 
 fn output_of(command: &mut Command) -> anyhow::Result<String> {
     let output = command.output()?;

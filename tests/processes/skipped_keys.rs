@@ -164,15 +164,16 @@ fn conversion_fails_if_it_skips_a_key() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The standby's data level lacks JSON.
+/// The document exceeds the standby's limit on the size of a value.
 #[test]
 #[ignore = "slow: make unit-system"]
 fn standby_that_skips_keys_stops_unless_that_is_allowed() -> anyhow::Result<()> {
     let (primary, directory) = (Ring::start(&ONE_NODE)?, tempfile::tempdir()?);
-    let standby = Ring::start(&[&ONE_NODE[..], &["--data-level", "5"]].concat())?;
+    let standby = Ring::start_with_env(&[("ANNULUS_VALUE_BYTES_MAX", "100000")], &ONE_NODE)?;
     let url = format!("file://{}", directory.path().display());
     let _: () = connect(&primary, 0)?.set("small", 1)?;
-    cmd("JSON.SET").arg(&["document", "$", "{}"]).exec(&mut connect(&primary, 0)?)?;
+    let document = format!("\"{}\"", "x".repeat(200_000));
+    cmd("JSON.SET").arg(&["document", "$", &document]).exec(&mut connect(&primary, 0)?)?;
     ensure!(run_tool(&primary, &["backup", "--to", &url, "--name", "first"])?.status.success());
 
     let mut follower = BackgroundTool::follow(&standby, &url)?;

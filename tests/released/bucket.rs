@@ -2,7 +2,7 @@
 //! contents were recorded.
 
 use super::contents::{self, Phase};
-use super::data::{USERS_TEXT, V0_7_0, V0_8_0, V0_9_0, V0_10_0, V0_11_0, release_directory, unpack};
+use super::data::{USERS_TEXT, V0_7_0, V0_8_0, V0_9_0, V0_10_0, V0_11_0, pack, release_directory, unpack};
 use super::ring::{Ring, USERS, WAIT_TIMEOUT};
 use annulus_tests::capacity::eventually;
 use annulus_tests::ring::node_binary;
@@ -22,7 +22,7 @@ fn start(program: &Path, dir: &Path, flags: &[&str]) -> Result<Ring> {
 }
 
 /// Returns a subcommand that connects to the ring in `dir`.
-fn tool(program: &Path, (ring, dir): (&Ring, &Path), arguments: &[&str]) -> Result<Command> {
+pub(super) fn tool(program: &Path, (ring, dir): (&Ring, &Path), arguments: &[&str]) -> Result<Command> {
     let settings: serde_json::Value = serde_json::from_slice(&std::fs::read(dir.join("settings.json"))?)?;
     let mut command = Command::new(program);
     command.args(arguments).args(["--cluster", settings["cluster"].as_str().context("no cluster")?]);
@@ -32,25 +32,35 @@ fn tool(program: &Path, (ring, dir): (&Ring, &Path), arguments: &[&str]) -> Resu
     Ok(command)
 }
 
-/// Dumps a ring, except for the scripts from `SCRIPT LOAD`, which are not archived.
-fn read(ring: &Ring) -> Result<String> {
-    let dump = contents::read(&mut ring.client(0)?)?;
-    Ok(dump.split_inclusive('\n').filter(|line| !line.starts_with("SCRIPT EXISTS")).collect())
+/// Removes the scripts of `SCRIPT LOAD` from a dump, because neither archives nor backups have them.
+pub(super) fn without_scripts(dump: &str) -> String {
+    dump.split_inclusive('\n').filter(|line| !line.starts_with("SCRIPT EXISTS")).collect()
 }
 
-/// Archives a ring of a release: a base, then segments with changes, and then a flush.
+fn read(ring: &Ring) -> Result<String> {
+    Ok(without_scripts(&contents::read(&mut ring.client(0)?)?))
+}
+
 #[test]
 #[ignore = "writes a fixture: make keep-release"]
 fn record_bucket() -> Result<()> {
     let variable = |name| std::env::var(name).with_context(|| format!("{name} is not set; see README.md"));
     let (release, program) = (variable("RELEASE")?, PathBuf::from(variable("PROGRAM")?));
-    let (dir, bucket) = (tempfile::tempdir()?, tempfile::tempdir()?);
-    let (ring, url) =
-        (start(&program, dir.path(), &["--key-log"])?, format!("file://{}", bucket.path().display()));
+    let dir = tempfile::tempdir()?;
+    let ring = start(&program, dir.path(), &["--key-log"])?;
+    contents::write(&ring, Phase::AllUp)?;
+    record(&release, &program, (&ring, dir.path()))?;
+    ring.stop()
+}
+
+/// Archives a ring: a base, then segments with changes, and then a flush.
+pub(super) fn record(release: &str, program: &Path, (ring, dir): (&Ring, &Path)) -> Result<()> {
+    let bucket = tempfile::tempdir()?;
+    let url = format!("file://{}", bucket.path().display());
     let wait_for_point = || {
         let now = Timestamp::now();
         eventually(WAIT_TIMEOUT, || {
-            let listed = Command::new(&program).args(["backups", "--archives", "--at", &url]).output()?.stdout;
+            let listed = Command::new(program).args(["backups", "--archives", "--at", &url]).output()?.stdout;
             let up_to = serde_json::from_slice::<serde_json::Value>(&listed)?["upTo"].take();
             ensure!(up_to.as_str().context("no recovery point")?.parse::<Timestamp>()? > now, "{up_to}");
             Ok(())
@@ -58,14 +68,12 @@ fn record_bucket() -> Result<()> {
     };
     let record_contents = || -> Result<()> {
         wait_for_point()?;
-        let contents = read(&ring)?;
+        let contents = read(ring)?;
         Ok(std::fs::write(bucket.path().join(format!("{}.txt", Timestamp::now())), contents)?)
     };
-    contents::write(&ring, Phase::AllUp)?;
-    let mut archiver =
-        tool(&program, (&ring, dir.path()), &["archive", "--to", &url, "--interval", "1s"])?.spawn()?;
+    let mut archiver = tool(program, (ring, dir), &["archive", "--to", &url, "--interval", "1s"])?.spawn()?;
     let recorded = wait_for_point().and_then(|()| {
-        contents::write(&ring, Phase::OneDown)?;
+        contents::write(ring, Phase::OneDown)?;
         record_contents()?;
         ring.client(0)?.execute_inline_all(&["FLUSHDB", "SET after flush"].map(String::from))?;
         record_contents()
@@ -73,14 +81,10 @@ fn record_bucket() -> Result<()> {
     archiver.kill()?;
     archiver.wait()?;
     recorded?;
-    let mut tar = Command::new("tar");
-    tar.args(["--create", "--gzip", "--sort=name", "--owner=0", "--group=0", "--file"]);
-    tar.arg(release_directory(&release).join(BUCKET)).arg("--directory").arg(bucket.path()).arg(".");
-    ensure!(tar.status()?.success(), "tar failed");
-    ring.stop()
+    pack(bucket.path(), &release_directory(release).join(BUCKET))
 }
 
-fn check_bucket(release: &str) -> Result<()> {
+pub(super) fn check_bucket(release: &str) -> Result<()> {
     let (bucket, program) = (tempfile::tempdir()?, node_binary()?);
     unpack(&release_directory(release).join(BUCKET), bucket.path())?;
     let url = format!("file://{}", bucket.path().display());
@@ -92,15 +96,23 @@ fn check_bucket(release: &str) -> Result<()> {
     times.sort();
     let [before_flush, last] = &times[..] else { anyhow::bail!("the fixture has the times {times:?}") };
     for (time, flags) in [(before_flush, &["--until", before_flush][..]), (last, &[])] {
-        let dir = tempfile::tempdir()?;
-        let ring = start(&program, dir.path(), &["--nodes", "1", "--replication-factor", "1"])?;
-        let restored = tool(&program, (&ring, dir.path()), &["restore", "--from", &url])?.args(flags).output()?;
-        ensure!(restored.status.success(), "{restored:?}");
         let expected = std::fs::read_to_string(bucket.path().join(format!("{time}.txt")))?;
-        contents::compare(&expected, &read(&ring)?, &format!("the data of {time} differs"))?;
-        ring.stop()?;
+        check_restore(&url, flags, &expected).context(time.clone())?;
     }
     Ok(())
+}
+
+/// Restores from `url` into a new ring, and compares its contents before and after a write to each key.
+pub(super) fn check_restore(url: &str, flags: &[&str], expected: &str) -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let program = node_binary()?;
+    let ring = start(&program, dir.path(), &["--nodes", "1", "--replication-factor", "1"])?;
+    let restored = tool(&program, (&ring, dir.path()), &["restore", "--from", url])?.args(flags).output()?;
+    ensure!(restored.status.success(), "{restored:?}");
+    contents::compare(expected, &read(&ring)?, "the restored data differs")?;
+    contents::rewrite_each_key(&mut ring.client(0)?)?;
+    contents::compare(expected, &read(&ring)?, "the data differs after a write to each key")?;
+    ring.stop()
 }
 
 #[test]

@@ -47,13 +47,7 @@ pub fn read(client: &mut Client) -> anyhow::Result<String> {
         if matches!(client.execute_inline(&format!("SELECT {database}"))?, Value::ServerError(_)) {
             continue;
         }
-        let found = client.execute_inline("KEYS *")?;
-        let Value::Array(found) = found else { bail!("KEYS returned {found:?}") };
-        let mut keys: Vec<Vec<u8>> = found.into_iter().map(into_bytes).collect::<anyhow::Result<_>>()?;
-        keys.retain(|key| !key.starts_with(EXCLUDED_PREFIX.as_bytes()));
-        keys.sort();
-        let kinds = client.send(&keys.iter().map(|key| command("TYPE", key, &[])).collect::<Vec<_>>())?;
-        let kinds: Vec<String> = kinds.iter().map(format_reply).collect();
+        let (keys, kinds) = keys_with_types(client)?;
         let expiry = client.send(&keys.iter().map(|key| command("PEXPIRETIME", key, &[])).collect::<Vec<_>>())?;
         let values = keys
             .iter()
@@ -86,6 +80,47 @@ pub fn read(client: &mut Client) -> anyhow::Result<String> {
         }
     }
     Ok(text)
+}
+
+/// Returns the keys of the selected database in ascending order, and their types.
+fn keys_with_types(client: &mut Client) -> anyhow::Result<(Vec<Vec<u8>>, Vec<String>)> {
+    let found = client.execute_inline("KEYS *")?;
+    let Value::Array(found) = found else { bail!("KEYS returned {found:?}") };
+    let mut keys: Vec<Vec<u8>> = found.into_iter().map(into_bytes).collect::<anyhow::Result<_>>()?;
+    keys.retain(|key| !key.starts_with(EXCLUDED_PREFIX.as_bytes()));
+    keys.sort();
+    let kinds = client.send(&keys.iter().map(|key| command("TYPE", key, &[])).collect::<Vec<_>>())?;
+    Ok((keys, kinds.iter().map(format_reply).collect()))
+}
+
+/// Writes each key without changing its contents, which stores it in the current format.
+pub fn rewrite_each_key(client: &mut Client) -> anyhow::Result<()> {
+    for database in (0..DATABASES).rev() {
+        client.execute_inline(&format!("SELECT {database}"))?;
+        let (keys, kinds) = keys_with_types(client)?;
+        for (key, kind) in keys.iter().zip(kinds) {
+            let on_key = |name, rest: &[&str]| command(name, key, rest);
+            let on_group =
+                |name, rest: &[&str]| redis::cmd("XGROUP").arg(name).arg(key).arg("probe").arg(rest).clone();
+            let writes = match kind.as_str() {
+                "set" => vec![on_key("SADD", &["probe"]), on_key("SREM", &["probe"])],
+                "hash" => vec![on_key("HSET", &["probe", "x"]), on_key("HDEL", &["probe"])],
+                "list" => vec![on_key("RPUSH", &["probe"]), on_key("RPOP", &[])],
+                "zset" => vec![on_key("ZADD", &["0", "probe"]), on_key("ZREM", &["probe"])],
+                "stream" => vec![on_group("CREATE", &["$"]), on_group("DESTROY", &[])],
+                _ => match into_bytes(client.send(&[on_key("GETRANGE", &["0", "0"])])?.remove(0))? {
+                    first if first.is_empty() => vec![on_key("SET", &["", "KEEPTTL"])],
+                    first => vec![on_key("SETRANGE", &["0"]).arg(first).clone()],
+                },
+            };
+            // In a pipeline, two writes could be merged.
+            for write in writes {
+                let replies = client.send(&[write])?;
+                ensure!(!matches!(replies[0], Value::ServerError(_)), "{}: {replies:?}", key.escape_ascii());
+            }
+        }
+    }
+    Ok(())
 }
 
 fn command(name: &str, key: &[u8], rest: &[&str]) -> Cmd {

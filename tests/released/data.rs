@@ -6,7 +6,7 @@
 use super::contents::{self, Phase};
 use super::ring::{self, Client, NODES, Ring, USERS};
 use super::{commands, in_flight, interface, list};
-use annulus_tests::capacity::{Metrics, eventually};
+use annulus_tests::capacity::eventually;
 use annulus_tests::ring::node_binary;
 use anyhow::{Context, bail, ensure};
 use nix::sys::signal::{Signal, kill};
@@ -18,15 +18,13 @@ use std::time::{Duration, Instant};
 /// The text of the test rings' ACL file, whose name is [`USERS`].
 pub(super) const USERS_TEXT: &str = "user default on >swordfish allkeys allchannels +@all\n\
                           user reader on >letmein ~text:* +@read\n";
-const ARCHIVE: &str = "data.tar.gz";
+pub(super) const ARCHIVE: &str = "data.tar.gz";
 /// File with a text dump of the archived keys, followed by the transactions that were in flight when `record_data` killed the nodes.
-const CONTENTS: &str = "contents.txt";
+pub(super) const CONTENTS: &str = "contents.txt";
 /// File with the Redis commands that the release accepted.
 const COMMANDS: &str = "commands.txt";
 /// Separates the data from the transactions in [`CONTENTS`].
-const IN_FLIGHT_MARKER: &str = "@under-way\n";
-/// Distance from a node's RESP port to its HTTP port.
-const HTTP_PORT_OFFSET: u16 = 3000;
+pub(super) const IN_FLIGHT_MARKER: &str = "@under-way\n";
 
 // Each release's commit ID, which is the name of its directory.
 const V0_1_0: &str = "778fd02";
@@ -64,7 +62,7 @@ fn record_data() -> anyhow::Result<()> {
     let ring = start_ring_in(&temp_dir.path().join("commands"))?;
     std::fs::write(directory.join(COMMANDS), commands::accepted(&ring)?)?;
     // With `WRITE_RELEASED` set, this adds the release's metrics, HTTP paths and settings to `interface/nodes.txt`.
-    check_interface(&ring, &release)?;
+    list::check_compatibility("nodes", &interface::node_interface(&ring)?);
     ring.stop()?;
 
     let dir = temp_dir.path().join("ring");
@@ -102,18 +100,21 @@ fn record_data() -> anyhow::Result<()> {
     // Wait for the killed supervisor to exit.
     ring.reap()?;
     std::fs::write(directory.join(CONTENTS), format!("{released_data}{IN_FLIGHT_MARKER}{in_flight}"))?;
-    let archive = directory.join(ARCHIVE);
+    pack(&dir, &directory.join(ARCHIVE))
+}
+
+pub(super) fn pack(dir: &Path, archive: &Path) -> anyhow::Result<()> {
     // Journals are mostly sparse. TLS keys and logs are recreated on each start.
     let packed = Command::new("tar")
         .args(["--create", "--gzip", "--sparse", "--hole-detection=raw", "--sort=name", "--owner=0", "--group=0"])
         .args(["--anchored", "--exclude=./node-*.log", "--exclude=./tls", "--exclude=./status.json", "--file"])
-        .arg(&archive)
+        .arg(archive)
         .arg("--directory")
-        .arg(&dir)
+        .arg(dir)
         .arg(".")
         .status()?;
     ensure!(packed.success(), "tar failed");
-    println!("{} has {} bytes", archive.display(), std::fs::metadata(&archive)?.len());
+    println!("{} has {} bytes", archive.display(), std::fs::metadata(archive)?.len());
     Ok(())
 }
 
@@ -133,79 +134,58 @@ fn force_flush(ring: &Ring) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Opens an archive with the current version, and checks its data.
-fn check_archive(release: &str) -> anyhow::Result<()> {
-    let temp_dir = tempfile::tempdir()?;
+/// Unpacks an archive into `dir`, and starts the current version on it. Checks the data at once, after the nodes have split their
+/// stores and restarted, and after a write to each key.
+pub(super) fn open_and_check(release: &str, dir: &Path) -> anyhow::Result<Ring> {
     let directory = release_directory(release);
-    unpack(&directory.join(ARCHIVE), temp_dir.path())?;
+    unpack(&directory.join(ARCHIVE), dir)?;
     let expected = std::fs::read_to_string(directory.join(CONTENTS))?;
     let (released_data, in_flight) =
         expected.split_once(IN_FLIGHT_MARKER).context("the file has no section for in-flight transactions")?;
-    let ring = Ring::start(&node_binary()?, temp_dir.path())?;
-    // Wait until all nodes respond and have delivered their hints.
-    ring.settle()?;
-    for node in 0..NODES {
-        let mut client = ring.client(node)?;
-        // With r = 1, reads return this node's local copies.
-        client.execute_inline("ANNULUS CONSISTENCY 1 2 SLOPPY")?;
-        wait_for_data(&mut client, released_data, &format!("node {node} has different data"))?;
-        client.execute_inline("ANNULUS CONSISTENCY DEFAULT")?;
-        in_flight::check(&mut client, in_flight)?;
-    }
+    let check = |ring: &Ring, when: &str| {
+        // Wait until all nodes respond and have delivered their hints.
+        ring.settle()?;
+        (0..NODES).try_for_each(|node| {
+            let mut client = ring.client(node)?;
+            // With r = 1, reads return this node's local copies.
+            client.execute_inline("ANNULUS CONSISTENCY 1 2 SLOPPY")?;
+            wait_for_data(&mut client, released_data, &format!("node {node} has different data {when}"))?;
+            client.execute_inline("ANNULUS CONSISTENCY DEFAULT")?;
+            in_flight::check(&mut client, in_flight)
+        })
+    };
+    let ring = Ring::start(&node_binary()?, dir)?;
+    check(&ring, "at first")?;
+    // A node logs this message when it recovers interrupted transactions.
+    let has_recovered = ring.logs()?.concat().contains("recovering an undecided batch");
+    ensure!(in_flight.is_empty() || has_recovered, "no transaction was in flight");
+    eventually(ring::WAIT_TIMEOUT, || {
+        let shards = (0..NODES).map(|node| ring.shards(node)).collect::<anyhow::Result<Vec<_>>>()?;
+        ensure!(shards.iter().all(|&count| count == 16), "the nodes have {shards:?} shards");
+        Ok(())
+    })?;
+    ring.stop()?;
+    let ring = Ring::start(&node_binary()?, dir)?;
+    check(&ring, "after a restart")?;
+    contents::rewrite_each_key(&mut ring.client(0)?)?;
+    check(&ring, "after a write to each key")?;
+    Ok(ring)
+}
+
+/// Opens an archive with the current version, and checks its data, its users and its commands.
+fn check_archive(release: &str) -> anyhow::Result<()> {
+    let temp_dir = tempfile::tempdir()?;
+    let ring = open_and_check(release, temp_dir.path())?;
     check_users(&ring)?;
     // The node must still offer all metrics, HTTP paths and settings that `interface/nodes.txt` lists.
-    check_interface(&ring, release)?;
+    list::check_compatibility("nodes", &interface::node_interface(&ring)?);
     // All the data must still be writable.
     for phase in [Phase::AllUp, Phase::OneDown] {
         let refused = contents::write(&ring, phase)?;
         ensure!(refused.iter().all(|line| is_expected_failure(line)), "refused now: {refused:#?}");
     }
-    if !in_flight.is_empty() {
-        let logs = ring.logs()?.concat();
-        // A node logs this message when it recovers interrupted transactions.
-        ensure!(logs.contains("recovering an undecided batch"), "no transaction was in flight");
-    }
-    commands::check(&ring, &directory.join(COMMANDS)).inspect_err(|_| ring.print_last_log_lines())?;
-    ring.stop()
-}
-
-/// Checks the interface of a ring that `release` has created. No release offers the features of data level 6 at a lower level.
-fn check_interface(ring: &Ring, release: &str) -> anyhow::Result<()> {
-    const LEVEL_6: [&str; 6] =
-        ["INFO module", "command bf.", "command json.", "command increx", "command xcfgset", "command xnack"];
-    let needs_level_6 = |line: &String| LEVEL_6.iter().any(|prefix| line.starts_with(prefix));
-    let (level_6, any_level) = interface::node_interface(ring)?.into_iter().partition(needs_level_6);
-    list::check_compatibility("nodes", &any_level);
-    if ![V0_1_0, V0_2_0, V0_3_0, V0_4_0, V0_5_0, V0_6_0].contains(&release) {
-        list::check_compatibility("nodes-level-6", &level_6);
-    }
-    Ok(())
-}
-
-/// Opens an archive at data level 5, at which each node splits its store into 16 shards. Checks the data after a restart.
-fn check_sharding(release: &str) -> anyhow::Result<()> {
-    let (temp_dir, binary) = (tempfile::tempdir()?, node_binary()?);
-    unpack(&release_directory(release).join(ARCHIVE), temp_dir.path())?;
-    let expected = std::fs::read_to_string(release_directory(release).join(CONTENTS))?;
-    let (released_data, _) =
-        expected.split_once(IN_FLIGHT_MARKER).context("the file has no section for in-flight transactions")?;
-    let ring = Ring::start_with(&binary, temp_dir.path(), &["--data-level", "5"])?;
-    for node in 0..NODES {
-        eventually(ring::WAIT_TIMEOUT, || {
-            let shards = Metrics::read(&format!("127.0.0.1:{}", ring.port(node) + HTTP_PORT_OFFSET))?
-                .get("annulus_storage_shards")?;
-            ensure!(shards == 16, "node {node} has {shards} shards");
-            Ok(())
-        })?;
-    }
-    ring.stop()?;
-    let ring = Ring::start(&binary, temp_dir.path())?;
-    ring.settle()?;
-    for node in 0..NODES {
-        let mut client = ring.client(node)?;
-        client.execute_inline("ANNULUS CONSISTENCY 1 2 SLOPPY")?;
-        wait_for_data(&mut client, released_data, &format!("node {node} has different data after the split"))?;
-    }
+    commands::check(&ring, &release_directory(release).join(COMMANDS))
+        .inspect_err(|_| ring.print_last_log_lines())?;
     ring.stop()
 }
 
@@ -225,10 +205,9 @@ fn wait_for_data(client: &mut Client, released_data: &str, message: &str) -> any
 /// Whether a command of `written.txt` is expected to fail on an opened archive.
 ///
 /// Four commands cannot run twice: `XADD` repeats an ID, `XGROUP CREATE` repeats a group, `INCRBY` overflows, and `RENAME` has no
-/// source key. Commands that need a higher data level than the archive's also fail, because the level is never raised automatically.
+/// source key.
 fn is_expected_failure(line: &str) -> bool {
     ["XADD ", "XGROUP CREATE ", "INCRBY count:largest ", "RENAME "].iter().any(|name| line.starts_with(name))
-        || line.contains("needs spec.dataLevel")
 }
 
 pub(super) fn unpack(archive: &Path, to: &Path) -> anyhow::Result<()> {
@@ -320,11 +299,4 @@ fn data_of_version_0_10_0_is_intact() -> anyhow::Result<()> {
 #[ignore = "slow: make unit-system"]
 fn data_of_version_0_11_0_is_intact() -> anyhow::Result<()> {
     check_archive(V0_11_0)
-}
-
-#[test]
-#[ignore = "slow: make unit-system"]
-fn stores_of_every_release_are_split_at_level_5() -> anyhow::Result<()> {
-    let releases = [V0_1_0, V0_2_0, V0_3_0, V0_4_0, V0_5_0];
-    releases.into_iter().try_for_each(|release| check_sharding(release).context(release))
 }

@@ -1,6 +1,7 @@
 //! Runs a ring (a cluster) of any Annulus release on loopback, and provides a client for it. The release's `annulus-node dev` command
 //! acts as the *supervisor*: it starts the node processes, and restarts those that exit.
 
+use annulus_tests::capacity::Metrics;
 use annulus_tests::ring::{free_ports, supervise_with};
 use anyhow::{Context, ensure};
 use nix::sys::signal::{Signal, kill};
@@ -18,6 +19,8 @@ pub const NODES: u16 = 3;
 pub const USERS: &str = "users.acl";
 /// Timeout for every wait.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+/// Distance from a node's RESP port to its HTTP port.
+const HTTP_PORT_OFFSET: u16 = 3000;
 const REPLY_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A running ring. Dropping it stops it with SIGTERM.
@@ -37,9 +40,19 @@ impl Ring {
 
     /// Like [`Ring::start`], with more flags.
     pub fn start_with(program: &Path, dir: &Path, flags: &[&str]) -> anyhow::Result<Self> {
+        Self::start_in(program, dir, &[], flags)
+    }
+
+    /// Like [`Ring::start_with`], with more environment variables.
+    pub fn start_in(
+        program: &Path,
+        dir: &Path,
+        variables: &[(&str, &str)],
+        flags: &[&str],
+    ) -> anyhow::Result<Self> {
         let (port, users) = (free_ports()?, dir.join(USERS).display().to_string());
         let flags = [&["--partitions", "64", "--acl-file", &users], flags].concat();
-        let environment = [("RUST_LOG", "info,annulus_node::coordinator=debug")];
+        let environment = [&[("RUST_LOG", "info,annulus_replication::transactions=debug")], variables].concat();
         let supervisor = supervise_with(program, dir, port, &environment, &flags)
             .with_context(|| format!("starting {}", program.display()))?;
         Ok(Self { program: program.to_owned(), dir: dir.to_owned(), port, supervisor })
@@ -75,6 +88,17 @@ impl Ring {
     /// Returns the PID of the supervisor.
     pub fn supervisor(&self) -> anyhow::Result<Pid> {
         Ok(Pid::from_raw(i32::try_from(self.supervisor.id())?))
+    }
+
+    /// Returns the supervisor and all nodes.
+    pub fn processes(&self) -> anyhow::Result<Processes> {
+        let nodes = (0..usize::from(NODES)).map(|node| self.pid_of(node));
+        Ok(Processes([self.supervisor()].into_iter().chain(nodes).collect::<anyhow::Result<_>>()?))
+    }
+
+    /// Returns the number of complete shards in a node's store.
+    pub fn shards(&self, node: u16) -> anyhow::Result<u64> {
+        Metrics::read(&format!("127.0.0.1:{}", self.port(node) + HTTP_PORT_OFFSET))?.get("annulus_storage_shards")
     }
 
     /// Returns the RESP port of a node. Its other ports are 1000, 2000 and 3000 higher.
@@ -128,6 +152,19 @@ impl Drop for Ring {
             let _ = self.supervisor.wait();
         }
         annulus_tests::ring::assert_no_failure_logged(&self.dir);
+    }
+}
+
+/// The processes of a ring.
+pub struct Processes(Vec<Pid>);
+
+impl Processes {
+    /// Kills all processes at once.
+    pub fn kill(&self) -> anyhow::Result<()> {
+        for signal in [Signal::SIGSTOP, Signal::SIGKILL] {
+            self.0.iter().try_for_each(|&process| kill(process, signal))?;
+        }
+        self.0.iter().try_for_each(|&process| wait_for_exit(process))
     }
 }
 

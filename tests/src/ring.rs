@@ -242,7 +242,7 @@ pub fn supervise_through(
     let mut supervisor = program
         .args(["dev", "--resp-port", &resp_port.to_string(), "--dir", &dir.display().to_string()])
         .args(flags)
-        .env("RUST_LOG", "info,annulus_node::ring_state=debug")
+        .env("RUST_LOG", "info,annulus_replication::ring_state=debug")
         .envs(environment.iter().copied())
         .stdout(Stdio::piped())
         .spawn()?;
@@ -281,6 +281,18 @@ pub fn node_binary() -> anyhow::Result<PathBuf> {
 /// Fails if the process does not exist.
 pub fn signal(pid: i32, signal: Signal) -> anyhow::Result<()> {
     Ok(nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), signal)?)
+}
+
+/// Returns the path of libfaketime, which fakes a program's clock.
+///
+/// # Errors
+/// Fails if it is not installed.
+pub fn clock_library() -> anyhow::Result<PathBuf> {
+    let directories = std::fs::read_dir("/usr/lib")?.filter_map(Result::ok);
+    let mut found = directories
+        .map(|directory| directory.path().join("faketime/libfaketimeMT.so.1"))
+        .filter(|path| path.exists());
+    found.next().context("libfaketime is missing; the make target of this test installs it")
 }
 
 #[cfg(test)]

@@ -319,6 +319,15 @@ spec:
                     nullable: true
                     type: integer
                 type: object
+              dataLevel:
+                description: >-
+                  The version of the stored formats. Every cluster runs at level 6, which is the
+                  default and the only valid value.
+                format: int32
+                maximum: 6.0
+                minimum: 6.0
+                nullable: true
+                type: integer
               eviction:
                 description: |-
                   Makes the cluster a cache: nodes delete keys before their disks fill. Changes take effect without a restart.

@@ -41,17 +41,6 @@ pub trait Cluster: Send + Sync + 'static {
         holds_writes: bool,
     ) -> Result<StepReply, String>;
 
-    /// Registers a new backup in the cluster's [`BackupRegistry`](annulus_redis::BackupRegistry), and returns its number. While the
-    /// backup is registered, commands such as `RENAME` retain a copy of each value that they move to another hash slot. The backup
-    /// could otherwise miss a value that moves to a slot that it has already read.
-    async fn begin_backup(&self) -> Result<u64, String>;
-
-    /// Renews a backup's registration, which otherwise expires. Returns whether the backup is still registered.
-    async fn renew_backup(&self, number: u64) -> Result<bool, String>;
-
-    /// Unregisters a backup.
-    async fn end_backup(&self, number: u64) -> Result<(), String>;
-
     /// Returns the timestamp of each database's last `FLUSHDB`. It includes every flush that was acknowledged before the call.
     async fn flush_times(&self) -> Vec<u64>;
 
@@ -80,18 +69,16 @@ pub enum SnapshotStep {
     Release,
 }
 
-/// A member's reply to a [`SnapshotStep`]. The default is the reply of version 0.7.0.
+/// A member's reply to a [`SnapshotStep`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StepReply {
-    /// Whether it can hold back its acknowledgements after a snapshot.
-    pub supports_hold: bool,
     /// Its hold lasts until this long after the request arrived, unless a later step ends it.
     pub held: Duration,
     /// The members for which it stores hints.
     pub hint_targets: BTreeSet<Uuid>,
     /// Its time after the step, in milliseconds since the Unix epoch.
-    pub now_ms: Option<u64>,
-    /// The timestamp of each database's last `FLUSHDB`, as of its snapshot. Nodes up to version 0.10.0 report none.
+    pub now_ms: u64,
+    /// The timestamp of each database's last `FLUSHDB`, as of its snapshot.
     pub flushed_until: Vec<u64>,
 }
 

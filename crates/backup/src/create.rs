@@ -1,10 +1,8 @@
 //! Takes a backup: reads the hash slots in order, in ranges called *spans*, and writes their keys to files. Checkpoints in
 //! `unfinished.json` let an interrupted backup resume. When the backup is complete, obsolete backups are deleted.
 //!
-//! Each start or resumption is an *attempt*. Clients keep writing during a backup, so the backup needs one of two safeguards:
-//! * From data level 5 on, it reads from a *cut*: a set of snapshots, one per node, that contains no partial transaction.
-//! * Below that level, it reads live data under a *registration*. While a backup is registered, the nodes retain the data that
-//!   commands such as `RENAME` move between hash slots, so that the backup cannot miss that data.
+//! Each start or resumption is an *attempt*. Clients keep writing during a backup, so the backup reads from a *cut*: a set
+//! of snapshots, one per node, that contains no partial transaction.
 
 use crate::cleanup::{
     discard_for_lack_of_space, is_abandoned, mark_before_loss, remove_abandoned, remove_obsolete,
@@ -19,7 +17,6 @@ use crate::manifest::{default_name, rfc3339};
 use crate::progress::{Phase, Progress};
 use crate::promotion::Promotion;
 use crate::reader::{Batch, FileBatch, POLL_INTERVAL, Reader, no_ring_error, span_slots};
-use crate::registration::{self, UNREGISTERED_WARNING};
 use crate::retention::Retention;
 use crate::{Error, Location, Manifest};
 use dynamo::ring::Ring;
@@ -96,8 +93,8 @@ impl Default for Options {
 /// is complete.
 ///
 /// The backup contains every write that was acknowledged before the backup started. Each hash slot is read at a single point in
-/// time, so a transaction on one slot is included completely or not at all. From data level 5 on, that also holds for transactions
-/// across slots: see [`Cut`](crate::Cut).
+/// time, so a transaction on one slot is included completely or not at all. With a [`Cut`](crate::Cut), that also holds for
+/// transactions across slots.
 ///
 /// # Errors
 /// Fails with [`Error`], and leaves existing backups unchanged.
@@ -124,7 +121,7 @@ pub async fn create(
     let directory = destination.child(&name);
     if let Some(existing) = Manifest::read(&directory).await? {
         if options.run.is_some() && existing.run == options.run {
-            progress.update(|report| report.message = warnings(&*cluster, &existing, is_replaced, None));
+            progress.update(|report| report.message = warnings(&existing, is_replaced, None));
             return Ok(existing);
         }
         let why = format!("backup {name} already exists, from {}; choose another name", existing.started_at);
@@ -148,7 +145,7 @@ pub async fn create(
         lineage: options.lineage.clone(),
         ..Manifest::new(&name, cluster_uid, now_ms)
     };
-    let manifest = resume_or_start(&*cluster, interrupted, new).await?;
+    let manifest = resume_or_start(interrupted, new);
     let after_loss = options.after_loss || manifest.after_loss;
     let run = options.run.clone();
     let lost_at = options.lost_at.clone().or(manifest.lost_at.clone());
@@ -158,13 +155,11 @@ pub async fn create(
         tracing::warn!(%error, "cannot remove earlier incomplete backups");
     }
     progress.update(|report| (report.phase, report.message) = (Phase::Running, String::new()));
-    let registration_id = manifest.registration;
     let written = match write_all(&reader, &directory, manifest, options, cluster_bytes, progress).await {
         Err(error) if error.is_out_of_space() => Err(discard_for_lack_of_space(&directory, &error).await),
-        // After any other error, a later attempt may resume the backup, so return without releasing its registration or snapshots.
+        // After any other error, a later attempt may resume the backup, so return without releasing its snapshots.
         written => Ok(written?),
     };
-    registration::unregister(&*cluster, registration_id).await;
     if let Some(snapshots) = reader.snapshots() {
         snapshots.release(&*cluster).await;
     }
@@ -174,37 +169,24 @@ pub async fn create(
             tracing::warn!(error = failure, "cleanup after the backup failed");
             Some(failure)
         });
-    progress.update(|report| report.message = warnings(&*cluster, &manifest, is_replaced, cleanup.as_deref()));
+    progress.update(|report| report.message = warnings(&manifest, is_replaced, cleanup.as_deref()));
     Ok(manifest)
 }
 
 /// Returns the manifest of the `interrupted` backup if that backup can be resumed, and otherwise starts the `new` one.
-async fn resume_or_start(
-    cluster: &dyn Cluster,
-    interrupted: Option<Manifest>,
-    new: Manifest,
-) -> Result<Manifest, Error> {
-    if let Some(interrupted) = interrupted
-        && interrupted.cluster == new.cluster
-        && interrupted.encrypted_for == new.encrypted_for
-        // Files from before the fence lack the last writes.
-        && interrupted.fenced == new.fenced
-        // A registered backup can resume only if its registration has not lapsed.
-        && (interrupted.registration.is_none() || registration::renew(cluster, interrupted.registration).await?)
-    {
-        return Ok(interrupted);
-    }
-    let registration = if cut::is_needed(cluster) { None } else { registration::register(cluster).await };
-    Ok(Manifest { registration, ..new })
+fn resume_or_start(interrupted: Option<Manifest>, new: Manifest) -> Manifest {
+    let can_resume = |interrupted: &Manifest| {
+        interrupted.cluster == new.cluster
+            && interrupted.encrypted_for == new.encrypted_for
+            // Files from before the fence lack the last writes.
+            && interrupted.fenced == new.fenced
+    };
+    interrupted.filter(can_resume).unwrap_or(new)
 }
 
 /// Returns the message for a complete backup: the guarantees that it lacks, and the warning from its `cleanup`.
-fn warnings(cluster: &dyn Cluster, manifest: &Manifest, is_replaced: bool, cleanup: Option<&str>) -> String {
-    let consistency = if cut::is_needed(cluster) {
-        manifest.cut.is_none().then_some(NO_CUT_WARNING)
-    } else {
-        manifest.registration.is_none().then_some(UNREGISTERED_WARNING)
-    };
+fn warnings(manifest: &Manifest, is_replaced: bool, cleanup: Option<&str>) -> String {
+    let consistency = manifest.cut.is_none().then_some(NO_CUT_WARNING);
     let fence = (is_replaced && !manifest.fenced).then_some(UNFENCED_WARNING);
     let omitted: u64 = manifest.files.iter().map(|file| file.omitted_siblings).sum();
     let siblings = (omitted > 0).then(|| {
@@ -217,7 +199,7 @@ fn warnings(cluster: &dyn Cluster, manifest: &Manifest, is_replaced: bool, clean
 /// See `NEW_CUT_ATTEMPT_MAX` for the limit on restarts. A backup that has already written slots without a cut continues without one.
 async fn prepare_cut(reader: &Reader, manifest: Manifest) -> Result<Manifest, Error> {
     let started_without_cut = manifest.cut.is_none() && manifest.next_slot > 0;
-    if !cut::is_needed(&*reader.cluster) || started_without_cut {
+    if started_without_cut {
         return Ok(manifest);
     }
     if let Some(cut) = &manifest.cut {
@@ -264,10 +246,8 @@ async fn write_all(
     let file_bytes = options.file_bytes;
     let recipient = options.recipient;
     let mut writer = Writer { directory, manifest, open: None, checkpointed_files, file_bytes, recipient };
-    let registration_id = writer.manifest.registration;
-    let work = cut::renew_during(reader, write_slots_with_retries(reader, &mut writer, cluster_bytes, progress));
-    writer.manifest.registration = registration::renew_during(&*reader.cluster, registration_id, work).await?;
-    writer.manifest.lacks_cut = writer.manifest.cut.is_none() && cut::is_needed(&*reader.cluster);
+    cut::renew_during(reader, write_slots_with_retries(reader, &mut writer, cluster_bytes, progress)).await?;
+    writer.manifest.lacks_cut = writer.manifest.cut.is_none();
     // Standbys and retention order backups by their start times, in whole seconds, so the next one must start in a later second.
     let now_ms = reader.cluster.now_ms();
     if writer.manifest.started_at == rfc3339(now_ms) {
@@ -335,7 +315,7 @@ async fn write_slots(
         while ahead.len() < spans_max && next < SLOTS {
             let last = next.saturating_add(slots_per_span - 1).min(SLOTS - 1);
             let (sender, pieces) = mpsc::channel(PIECES_AHEAD);
-            let reading = tokio::spawn(reader.clone().read(next..=last, writer.manifest.registration, sender));
+            let reading = tokio::spawn(reader.clone().read(next..=last, sender));
             ahead.push_back((last, pieces, AbortOnDropHandle::new(reading)));
             next = last + 1;
         }

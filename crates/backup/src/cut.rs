@@ -28,7 +28,6 @@ use crate::reader::{POLL_INTERVAL, Reader, no_ring_error};
 use crate::snapshots::{Cut, Members, STRAGGLER_TIMEOUT, Snapshots, gather_within};
 use annulus_redis::dataset::merge_flush_times;
 use dynamo::preference::MemberIndex;
-use dynamo::ring::DATA_LEVEL_ATOMIC;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -50,7 +49,8 @@ const HOLD_STRAGGLER_TIMEOUT: Duration = Duration::from_millis(60);
 pub(crate) const NO_CUT_WARNING: &str = "the backup is not a point-in-time snapshot, because the nodes could not take or retain snapshots: concurrent cross-slot transactions may be partial, and moved data may be missing";
 
 /// The message for a backup or a recovery point whose cut is not causally consistent.
-pub(crate) const NOT_CAUSAL_WARNING: &str = "the data may include a write without one that was acknowledged just before it, because nodes were slow or older than 0.8.0";
+pub(crate) const NOT_CAUSAL_WARNING: &str =
+    "the data may include a write without one that was acknowledged just before it, because nodes were slow";
 
 /// How to take a cut.
 pub(crate) struct Plan<'a, F> {
@@ -67,11 +67,6 @@ pub(crate) struct Plan<'a, F> {
 /// The members that have confirmed their snapshots, each with its reply to `Take` and the time at which that arrived.
 pub(crate) type Taken = BTreeMap<MemberIndex, (StepReply, Instant)>;
 
-/// Returns whether the cluster has atomic transactions across slots, in which case its backups need a cut.
-pub(crate) fn is_needed(cluster: &dyn Cluster) -> bool {
-    cluster.ring().is_some_and(|view| view.ring().level >= DATA_LEVEL_ATOMIC)
-}
-
 /// Takes a cut. Returns `None` if the nodes respond but cannot take one, for example because their disks are full.
 ///
 /// # Errors
@@ -82,9 +77,6 @@ pub(crate) async fn take(reader: &Reader) -> Result<Option<Snapshots>, Error> {
             sleep(RETRY_INTERVAL).await;
         }
         let (planned, members) = wait_for_members(reader).await?;
-        // Nodes up to version 0.10.0 do not report the flushes of their snapshots. Query these before the cut, so that a later flush
-        // cannot empty the backup.
-        let mut flushed_until = reader.cluster.flush_times().await;
         let plan = Plan {
             cluster: &*reader.cluster,
             participants: &members,
@@ -94,8 +86,9 @@ pub(crate) async fn take(reader: &Reader) -> Result<Option<Snapshots>, Error> {
         };
         if let Some((snapshots, taken)) = plan.execute(&planned).await {
             let mut snapshots = allow_for_late_hints(snapshots, &members_of(&taken));
-            taken.values().for_each(|(reply, _)| merge_flush_times(&mut flushed_until, &reply.flushed_until));
-            snapshots.cut.flushed_until = flushed_until;
+            taken
+                .values()
+                .for_each(|(reply, _)| merge_flush_times(&mut snapshots.cut.flushed_until, &reply.flushed_until));
             if !snapshots.cut.is_causal {
                 tracing::warn!("{NOT_CAUSAL_WARNING}");
             }
@@ -190,7 +183,7 @@ impl<F: Fn(&Members) -> bool> Plan<'_, F> {
         loop {
             let mut snapshots = Snapshots::new(planned.view.clone(), planned.cut.hints.clone());
             let paused = self.request(&snapshots, self.participants, pause, self.holds_max > 0).await;
-            let may_hold = self.holds_max > 0 && paused.values().all(|(reply, _)| reply.supports_hold);
+            let may_hold = self.holds_max > 0;
             let sent = Instant::now();
             let paused = members_of(&paused);
             let mut taken = Taken::new();

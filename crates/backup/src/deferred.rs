@@ -4,14 +4,10 @@
 //!
 //! A large collection is therefore *deferred*: it is written only after its whole slot has been read. Meanwhile, its pages are
 //! buffered, up to a memory limit. Pages that do not fit are fetched again when their collection is written, one collection at a time.
-//!
-//! [Moved values](MovedValues) are deferred in the same way. These are values that a command such as `LMOVE` took to another slot
-//! during the backup, and that the backup returns to their source keys. Small lists and sets are deferred because they may be such
-//! sources.
 
 use crate::merge::MergedExports;
 use annulus_redis::collections::{PageKey, referenced_collections};
-use annulus_redis::dataset::{ItemConverter, MovedValues, is_large_bit_array};
+use annulus_redis::dataset::{ItemConverter, is_large_bit_array};
 use bytes::Bytes;
 use dynamo::object::Object;
 use std::collections::HashMap;
@@ -19,13 +15,8 @@ use std::time::Duration;
 use tokio::sync::mpsc::Sender;
 use tokio::time::timeout;
 
-/// Maximum size of the buffered pages and moved values, in bytes.
+/// Maximum size of the buffered pages, in bytes.
 const BUFFER_BYTES_MAX: usize = 32 << 20;
-/// Maximum size of the buffered small lists and sets, in bytes. If a list or set no longer fits, the values that were moved
-/// out of it cannot be returned, and are backed up under a separate key.
-const SMALL_BYTES_MAX: usize = 32 << 20;
-/// Overhead that is counted for each small list or set.
-const SMALL_OVERHEAD_BYTES: usize = 128;
 /// Maximum size of the pages in one request, in bytes. It may be exceeded by one page.
 const REQUEST_BYTES_MAX: usize = 1 << 20;
 /// Overhead that is counted for each page, so that a request stays below the nodes' limit of 4096 keys.
@@ -36,15 +27,12 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(20);
 /// The deferred collections and their pages.
 #[derive(Default)]
 pub(crate) struct Deferred {
-    /// The key of each collection or moved value, and its object (the stored value). If the object is `None`, it must be fetched
-    /// again.
-    collections: Vec<(Bytes, Option<Object>)>,
+    /// The key of each collection, and its object (the stored value).
+    collections: Vec<(Bytes, Object)>,
     /// The pages, by the ID of their collection (`PageKey::tree`).
     pages: HashMap<u64, Vec<Page>>,
     /// The size that counts towards `BUFFER_BYTES_MAX`.
     buffered_bytes: usize,
-    /// The size that counts towards `SMALL_BYTES_MAX`.
-    small_bytes: usize,
 }
 
 struct Page {
@@ -64,17 +52,10 @@ impl Deferred {
             return None;
         }
         let has_pages = referenced_collections(&object).next().is_some();
-        let buffered = if has_pages || is_large_bit_array(&object) {
-            Some(detach(object))
-        } else if MovedValues::is_moved_value(&stored_key) && object.visible_ignoring_expiry().is_some() {
-            self.buffer(object)
-        } else if self.small_bytes < SMALL_BYTES_MAX && MovedValues::may_be_source(&object) {
-            self.small_bytes += stored_key.len() + object.encoded_len() + SMALL_OVERHEAD_BYTES;
-            Some(detach(object))
-        } else {
+        if !has_pages && !is_large_bit_array(&object) {
             return Some((stored_key, object));
-        };
-        self.collections.push((Bytes::copy_from_slice(&stored_key), buffered));
+        }
+        self.collections.push((Bytes::copy_from_slice(&stored_key), detach(object)));
         None
     }
 
@@ -87,22 +68,15 @@ impl Deferred {
         })
     }
 
-    /// Sorts the collections for `next`, once their slots have been read. Moved elements of lists and sets form the first group, so
-    /// that they can be returned to their source keys. Whole keys form the second group.
-    ///
-    /// Within each group, collections that need another fetch come first. Writing buffered collections sends no requests, so the nodes
-    /// could otherwise abort the export as idle before the fetch.
-    pub(crate) fn sort(&mut self, moved: &MovedValues) {
+    /// Sorts the collections for `next`, once their slots have been read. Collections that need another fetch come first. Writing
+    /// buffered collections sends no requests, so the nodes could otherwise abort the export as idle before the fetch.
+    pub(crate) fn sort(&mut self) {
         let lacks_pages = |object: &Object| {
             let mut pages = referenced_collections(object).filter_map(|id| self.pages.get(&id)).flatten();
             pages.any(|page| page.buffered.is_none())
         };
-        // Drop the moved values that nodes retain only for other backups. These values have no conversion order.
-        self.collections.retain(|(stored_key, _)| moved.conversion_order(stored_key).is_some());
         // `next` pops from the end, so the highest sort key comes first.
-        self.collections.sort_by_cached_key(|(stored_key, buffered)| {
-            (moved.conversion_order(stored_key), buffered.as_ref().is_none_or(lacks_pages))
-        });
+        self.collections.sort_by_cached_key(|(_, object)| lacks_pages(object));
     }
 
     /// Returns the next collection inside an `ItemConverter`, which converts it to the backup's format, and whether it had to
@@ -120,18 +94,13 @@ impl Deferred {
         let Some((stored_key, object)) = self.collections.pop() else { return Ok(None) };
         let mut converter = ItemConverter::new(now_ms);
         let mut missing = Vec::new();
-        for page in object.iter().flat_map(referenced_collections).filter_map(|id| self.pages.get(&id)).flatten() {
+        for page in referenced_collections(&object).filter_map(|id| self.pages.get(&id)).flatten() {
             match &page.buffered {
                 Some(buffered) => converter.add_deferred(page.key.stored_key(), buffered.clone()),
                 None => missing.push((page.key.stored_key(), page.bytes)),
             }
         }
-        match object {
-            Some(object) => converter.add_deferred(stored_key, object),
-            None => {
-                missing.push((stored_key, /* unknown_bytes */ 0));
-            }
-        }
+        converter.add_deferred(stored_key, object);
         let is_refetched = !missing.is_empty();
         if let Some((key, _)) = missing.first() {
             let _ = batches.send(std::mem::take(batch)).await;

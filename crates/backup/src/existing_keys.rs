@@ -144,12 +144,8 @@ impl ExistingKeys {
     async fn read_span(&self) -> Result<Digests, Error> {
         let last = self.next_slot.saturating_add(self.span_length).min(SLOTS) - 1;
         let (sender, mut batches) = mpsc::channel::<Digests>(1);
-        // Only a backup that is being taken has a number, which it gets by registering with the nodes.
-        let reading = AbortOnDropHandle::new(tokio::spawn(self.reader.clone().read(
-            self.next_slot..=last,
-            /* backup_number */ None,
-            sender,
-        )));
+        let reading =
+            AbortOnDropHandle::new(tokio::spawn(self.reader.clone().read(self.next_slot..=last, sender)));
         let mut all = Digests::default();
         while let Some(batch) = batches.recv().await {
             all.keys.extend(batch.keys);

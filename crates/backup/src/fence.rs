@@ -6,7 +6,6 @@
 use crate::cluster::Cluster;
 use crate::progress::Progress;
 use crate::reader::POLL_INTERVAL;
-use dynamo::ring::DATA_LEVEL_ATOMIC;
 use futures::future::join_all;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -19,10 +18,6 @@ pub(crate) const UNFENCED_WARNING: &str = "a standby has replaced this cluster, 
 
 /// Waits up to `wait_max` for the fence, and then for in-flight writes. Returns whether the cluster is fenced.
 pub(crate) async fn wait(cluster: &dyn Cluster, wait_max: Duration, progress: &Progress) -> bool {
-    // Rings of lower data levels cannot reject writes.
-    if cluster.ring().is_none_or(|view| view.ring().level < DATA_LEVEL_ATOMIC) {
-        return false;
-    }
     let message = "a standby has replaced this cluster; the backup starts once the nodes reject writes";
     progress.update(|report| message.clone_into(&mut report.message));
     let deadline = Instant::now() + wait_max;

@@ -31,7 +31,7 @@ const PART_BYTES_MAX: u64 = 256 << 20;
 pub struct DataFile {
     /// File name within the backup's directory.
     pub name: String,
-    /// Number of keys, excluding the internal keys that hold a value during a cross-slot `RENAME` below data level 5.
+    /// Number of keys. A backup from below data level 5 does not count the values that `RENAME` and others were moving.
     pub keys: u64,
     /// Number of those keys that are JSON documents or Bloom filters. Redis cannot load the file without their modules.
     #[serde(default)]

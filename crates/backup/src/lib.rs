@@ -39,8 +39,6 @@ mod promotion;
 mod rate_limiter;
 mod rdb_restore;
 mod reader;
-// Registers a running backup with the cluster, below data level 5.
-mod registration;
 mod replicas;
 mod restore;
 mod retention;

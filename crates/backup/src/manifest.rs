@@ -47,13 +47,8 @@ pub struct Manifest {
     /// still complete.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub attempt: u32,
-    /// The number under which the backup was registered with the cluster. While a backup is registered, nodes retain a copy of data
-    /// that clients move between hash slots, so that the backup cannot miss that data. `None` unless the backup was registered for
-    /// its whole duration; earlier versions never registered, and a backup with a `cut` does not need to.
-    #[serde(default, skip_serializing_if = "Option::is_none", rename = "number")]
-    pub registration: Option<u64>,
     /// The snapshots that the backup is read from: one for each node, which together contain each transaction entirely or not at
-    /// all. `None` if the hash slots are read at different times instead, as they are below data level 5.
+    /// all. `None` if the hash slots are read at different times instead, as they were below data level 5.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cut: Option<Cut>,
     /// Whether the backup has no `cut` although its cluster's data level needs one. It may then contain part of a transaction.
@@ -84,8 +79,7 @@ pub struct Manifest {
     /// this backup after all `after_loss` backups are deleted.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub before_loss: bool,
-    /// Number of keys, excluding the keys that only hold [data in transit](annulus_redis::dataset::MovedValues) between hash slots.
-    /// Retention compares this number between backups to detect data loss.
+    /// Number of keys. Retention compares this number between backups to detect data loss.
     pub keys: u64,
     /// Total size of the files, in bytes.
     pub bytes: u64,

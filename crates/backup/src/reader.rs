@@ -2,9 +2,6 @@
 //!
 //! Slots are read in *spans*: ranges of consecutive slots. Each chosen replica streams its objects of a span as an *export*. The
 //! objects come either from the current data or from a *cut*: one snapshot on each node, with no transaction partly included.
-//!
-//! Below data level 5, commands such as `RENAME` move data between slots in several steps, and the reader could miss it in both
-//! slots. The source slot therefore retains such *moved data* under a hidden key, and the reader returns it to its source key.
 
 use crate::Error;
 use crate::cluster::{Cluster, MemberStatus};
@@ -15,7 +12,7 @@ use crate::rate_limiter::RateLimiter;
 use crate::replicas::PendingHints;
 use crate::snapshots::Snapshots;
 use annulus_redis::database::Database;
-use annulus_redis::dataset::{ItemConverter, MovedValues, newest_live};
+use annulus_redis::dataset::{ItemConverter, newest_live};
 use annulus_redis::rdb::{Item, Piece};
 use dynamo::object::Object;
 use dynamo::preference::MemberIndex;
@@ -47,11 +44,6 @@ const SNAPSHOT_WAIT_MAX: Duration = Duration::from_secs(2);
 pub(crate) trait Batch: Default + Send + 'static {
     fn add(&mut self, item: Item);
 
-    /// Adds a key that only holds moved data, and was not a client's key in the cluster.
-    fn add_moved(&mut self, item: Item) {
-        self.add(item);
-    }
-
     /// Adds a collection that may be too large to copy.
     fn add_large(&mut self, item: Item) {
         self.add(item);
@@ -75,7 +67,7 @@ pub(crate) trait Batch: Default + Send + 'static {
 /// Keys for a backup's file.
 #[derive(Default)]
 pub(crate) struct FileBatch {
-    /// A section of an RDB file. Moved data is left out of its key count.
+    /// A section of an RDB file.
     pub(crate) piece: Piece,
     /// Collections that are encoded only while they are written. A batch with such a collection is full.
     pub(crate) large: Vec<Item>,
@@ -110,12 +102,6 @@ impl Batch for FileBatch {
         }
     }
 
-    fn add_moved(&mut self, Item { database, key, value, expires_at_ms }: Item) {
-        if let Ok(value) = value {
-            self.piece.push_uncounted(database, &key, &value, expires_at_ms);
-        }
-    }
-
     fn omit_siblings(&mut self, count: u64) {
         self.omitted_siblings += count;
     }
@@ -147,11 +133,11 @@ pub(crate) fn span_slots(bytes: u64) -> u16 {
 }
 
 /// Reduces a client's key to its [newest live value](newest_live), and counts its other values.
-fn single_value(stored_key: &[u8], object: Object, (now_ms, level): (u64, u32), batch: &mut impl Batch) -> Object {
+fn single_value(stored_key: &[u8], object: Object, now_ms: u64, batch: &mut impl Batch) -> Object {
     if !Database::of_key(stored_key).is_client_database() {
         return object;
     }
-    let (object, omitted) = newest_live(object, now_ms, level);
+    let (object, omitted) = newest_live(object, now_ms);
     batch.omit_siblings(omitted);
     object
 }
@@ -248,12 +234,10 @@ impl Reader {
         ))
     }
 
-    /// Reads a span of whole hash slots into `batches`. `backup_number` identifies the backup for which the nodes retain moved
-    /// data.
+    /// Reads a span of whole hash slots into `batches`.
     pub(crate) async fn read<B: Batch>(
         self: Arc<Self>,
         span: RangeInclusive<u16>,
-        backup_number: Option<u64>,
         batches: mpsc::Sender<B>,
     ) -> Result<(), Error> {
         let (mut next, last) = span.into_inner();
@@ -261,18 +245,14 @@ impl Reader {
             let (merged, end) = self.open(next, last).await?;
             let mut merged = merged.without_flushed(self.flush_times().await);
             let now_ms = self.cluster.now_ms();
-            let level = self.view()?.ring().level;
             let mut batch = B::default();
             let mut converter = ItemConverter::new(now_ms);
             let mut deferred = Deferred::default();
-            let mut moved = MovedValues::new(backup_number);
             let unreadable =
                 |why| Error::Cluster(format!("a key in hash slots {next} to {end} cannot be read: {why}"));
             while let Some((stored_key, object)) = merged.next().await.map_err(Error::Cluster)? {
-                let object = single_value(&stored_key, object, (now_ms, level), &mut batch);
-                moved.add(&stored_key, &object);
-                // `defer` holds back three kinds of objects until after this loop: large collections, moved data, and the keys from
-                // which data may have been moved.
+                let object = single_value(&stored_key, object, now_ms, &mut batch);
+                // `defer` holds back large collections and their pages until after this loop.
                 let Some((stored_key, object)) = deferred.defer(stored_key, object) else { continue };
                 if let Some(item) = converter.add(stored_key, object).map_err(unreadable)? {
                     batch.add(item);
@@ -283,35 +263,18 @@ impl Reader {
                 }
             }
             converter.libraries().iter().for_each(|code| batch.add_library(code));
-            // Moved data may replace its source key only if that key is empty. Fetch the sources one at a time, as each may be large.
-            for source in moved.sources() {
-                merged.refetch(vec![source]).await.map_err(Error::Cluster)?;
-                while let Some((source, object)) = merged.next().await.map_err(Error::Cluster)? {
-                    if object.visible(now_ms).is_some() {
-                        moved.mark_occupied(&source);
-                    }
-                }
-            }
-            deferred.sort(&moved);
+            deferred.sort();
             while let Some((collection, is_refetched)) =
                 deferred.next(now_ms, &mut merged, &mut batch, &batches).await.map_err(unreadable)?
             {
                 for item in batch.defer(collection).into_iter().flat_map(ItemConverter::finish) {
                     let item = item.map_err(unreadable)?;
-                    let is_client_key = Database::from_number(item.database).is_some();
-                    let add = match is_client_key {
-                        true if is_refetched => B::add_large,
-                        true => B::add,
-                        false => B::add_moved,
-                    };
-                    moved.restore_to_source(item).into_iter().for_each(|item| add(&mut batch, item));
+                    if is_refetched { batch.add_large(item) } else { batch.add(item) }
                 }
                 if batch.bytes() >= BATCH_BYTES && batches.send(std::mem::take(&mut batch)).await.is_err() {
                     return Ok(());
                 }
             }
-            // Moved list and set elements that were not merged into an existing collection become keys of their own.
-            std::iter::from_fn(|| moved.next_unmerged()).for_each(|item| batch.add_moved(item));
             if batch.bytes() > 0 {
                 let _ = batches.send(batch).await;
             }

@@ -323,7 +323,7 @@ impl Restore<'_> {
         let verified = async {
             match source {
                 Some(Source::Archive(archive, point)) => {
-                    point.check_readable(&*self.store, self.options)?;
+                    point.check_readable(self.options)?;
                     archive.verify_point(point).await
                 }
                 Some(Source::Files(RdbFiles::Backup(directory, manifest))) => {

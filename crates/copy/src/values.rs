@@ -30,7 +30,7 @@ pub struct Reader {
 /// The command that reads a key's expiry.
 #[derive(Clone, Copy)]
 enum ExpiryCommand {
-    /// Returns the exact time. It needs Redis 7, and a permission that the manual of version 0.10.0 did not list.
+    /// Returns the exact time. It needs Redis 7, and a permission that the source's user may lack.
     Pexpiretime,
     /// Returns the remaining time. It is added to the time at which the pipeline started, so the result is slightly early.
     Pttl,

@@ -8,10 +8,6 @@
 //! not timestamps, determine which values are concurrent. A wrong clock can therefore make the wrong concurrent write win, but a
 //! write never loses to a value that it has seen.
 
-mod legacy;
-
-pub use legacy::Span;
-
 use std::fmt;
 use std::time::Duration;
 

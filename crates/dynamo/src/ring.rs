@@ -21,70 +21,8 @@ use uuid::Uuid;
 /// Default for [`Ring::copy_bytes_per_second`].
 pub const COPY_BYTES_PER_SECOND: u64 = 64 << 20;
 
-/// The data level that every release can read. Documents at this level omit the level field.
-pub const DATA_LEVEL_1: u32 = 1;
-
-/// The data level from which hash fields can expire individually. (Level 2, which has no constant here, added collections that are
-/// stored under several keys.)
-pub const DATA_LEVEL_3: u32 = 3;
-
-/// The data level from which nodes prune [obsolete](crate::object::Object::prunable_entries) version vector entries. Nodes also store
-/// new kinds of internal keys that earlier releases would misread, such as the state of a `RENAME` across hash slots.
-pub const DATA_LEVEL_4: u32 = 4;
-
-/// The data level from which nodes split their stores into shards.
-pub const DATA_LEVEL_5: u32 = 5;
-
-/// The data level from which a plain write keeps [one timestamp](crate::timestamping) across all retries. Earlier releases would assign
-/// a new timestamp to each retry.
-pub const DATA_LEVEL_SINGLE_TIMESTAMP: u32 = DATA_LEVEL_5;
-
-/// The data level from which transactions across hash slots are [atomic](crate::transaction#several-slots).
-pub const DATA_LEVEL_ATOMIC: u32 = DATA_LEVEL_5;
-
-/// The level from which a document may have a [`Policy`]. Earlier releases reject unknown fields.
-pub const DATA_LEVEL_POLICY: u32 = DATA_LEVEL_5;
-
-/// The level from which small hashes record the insertion order of their fields. Earlier releases would not update that order.
-pub const DATA_LEVEL_FIELD_ORDER: u32 = DATA_LEVEL_5;
-
-/// The newest data level. It is released, so a new format needs a new level.
-pub const DATA_LEVEL_6: u32 = 6;
-
-/// The level from which batches store [receipts](crate::transaction::Receipts), so that forwarded transactions can be resent.
-pub const DATA_LEVEL_RECEIPTS: u32 = DATA_LEVEL_6;
-
-/// The level from which values record whether they are [overwrites](crate::object::Value::is_overwrite).
-pub const DATA_LEVEL_MARKED_OVERWRITES: u32 = DATA_LEVEL_6;
-
-/// The level from which values are [shrunk](crate::object::Object::shrunk). Earlier releases would restore them in a merge.
-pub const DATA_LEVEL_SHRINKING: u32 = DATA_LEVEL_6;
-
-/// The level from which an [`EvictionOrder`] may depend on reads. Earlier releases reject a document with such an order.
-pub const DATA_LEVEL_LRU: u32 = DATA_LEVEL_6;
-
-/// The level from which `WATCH` [claims](crate::object::Object::claimed) its keys. Earlier releases would not report a claim to a plain
-/// write, and would collect the tombstones of watched keys.
-pub const DATA_LEVEL_CLAIMS: u32 = DATA_LEVEL_6;
-
-/// The level from which one replica coordinates all deletions of a key, and backdates the tombstone of a missing key. Earlier releases
-/// would acknowledge a write on fallbacks so early that such a tombstone could lose to it.
-pub const DATA_LEVEL_EXACT_DELETE: u32 = DATA_LEVEL_6;
-
-/// The level from which keys may have the types of Redis's modules, such as JSON. Earlier releases would read them as strings.
-pub const DATA_LEVEL_MODULE_TYPES: u32 = DATA_LEVEL_6;
-
-/// The level from which a string may be [chunked](crate::object::Kind::ChunkedString).
-pub const DATA_LEVEL_CHUNKS: u32 = DATA_LEVEL_6;
-
-/// The level from which a policy may enable the [key log](Policy::key_log), and an archive may be restored.
-pub const DATA_LEVEL_ARCHIVE: u32 = DATA_LEVEL_6;
-
 /// The data level at which this release runs. Nodes open the data of earlier levels, but serve only under a ring of this level.
 pub const DATA_LEVEL: u32 = 6;
-
-/// The highest data level that this release can read.
-pub const DATA_LEVEL_MAX: u32 = DATA_LEVEL_6;
 
 /// One version of the placement of a cluster's partitions.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -93,11 +31,8 @@ pub struct Ring {
     pub cluster: Uuid,
     /// Version of this document. It increases by one with each published change, and a node refuses an older one.
     pub epoch: u64,
-    /// The data level, which restricts nodes to formats that every member can read: see [`DATA_LEVEL_MAX`]. It never decreases.
+    /// The data level: [`DATA_LEVEL`], or a lower one in a ring that has not been upgraded yet. It never decreases.
     pub level: u32,
-    /// The data level at which the ring was created, or `None` if that was below [`DATA_LEVEL_ATOMIC`]. Transactions across hash
-    /// slots are atomic by default only if this is set, so that an upgraded cluster keeps its old default.
-    pub created_at_level: Option<u32>,
     /// Replication factor and default quorums.
     pub quorums: Quorums,
     /// Maximum rate at which each node copies partition data. The limit applies separately to sending and to receiving.
@@ -169,17 +104,6 @@ pub enum EvictionOrder {
     AllkeysLru,
 }
 
-impl Policy {
-    /// Returns the closest policy that a document of this level supports.
-    #[must_use]
-    pub fn at_level(self, level: u32) -> Self {
-        let eviction =
-            self.eviction.map(|eviction| Eviction { order: eviction.order.at_level(level), ..eviction });
-        let key_log = self.key_log && level >= DATA_LEVEL_ARCHIVE;
-        if level >= DATA_LEVEL_POLICY { Self { eviction, key_log, ..self } } else { Self::default() }
-    }
-}
-
 impl Eviction {
     /// The default threshold. The remaining space lets garbage accumulate, so that compaction has to run less often.
     pub const THRESHOLD_PERCENT_DEFAULT: u8 = 70;
@@ -215,16 +139,6 @@ impl EvictionOrder {
     pub fn is_lru(self) -> bool {
         matches!(self, Self::VolatileLru | Self::AllkeysLru)
     }
-
-    /// Returns this order or, if the level does not support it, the order that evicts the same keys without regard to reads.
-    #[must_use]
-    pub fn at_level(self, level: u32) -> Self {
-        match self {
-            Self::VolatileLru if level < DATA_LEVEL_LRU => Self::VolatileTtl,
-            Self::AllkeysLru if level < DATA_LEVEL_LRU => Self::AllkeysLrm,
-            order => order,
-        }
-    }
 }
 
 impl Default for Ring {
@@ -233,8 +147,7 @@ impl Default for Ring {
         Self {
             cluster: Uuid::nil(),
             epoch: 1,
-            level: DATA_LEVEL_MAX,
-            created_at_level: Some(DATA_LEVEL_MAX),
+            level: DATA_LEVEL,
             quorums: Quorums::default(),
             copy_bytes_per_second: COPY_BYTES_PER_SECOND,
             policy: Policy::default(),

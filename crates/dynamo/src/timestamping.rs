@@ -12,13 +12,14 @@
 //! need not be backdated by more than the lifetime. Likewise, a tombstone that is older than the lifetime need not be kept to hide
 //! late writes.
 
-use crate::hlc::{Clock, Hlc, Span};
+use crate::hlc::{Clock, Hlc};
 
 /// How a replica chooses the timestamp of a plain write.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum TimestampMode {
-    /// The replica takes a timestamp from its own clock, within the given range, which is unbounded by default.
-    Within(Span),
+    /// The replica takes a timestamp from its own clock.
+    #[default]
+    Local,
     /// The write has this tentative timestamp. If a replica has a later value, it refuses the write, which then needs a new timestamp.
     /// The stored value must not simply supersede the write, because that value may have been acknowledged before the write started.
     Proposed(Hlc),
@@ -48,18 +49,12 @@ pub enum Verdict {
     Refuse(Hlc),
 }
 
-impl Default for TimestampMode {
-    fn default() -> Self {
-        Self::Within(Span::default())
-    }
-}
-
 impl TimestampMode {
     /// Returns the write's timestamp, or `None` if the replica chooses it.
     #[must_use]
     pub fn timestamp(self) -> Option<Hlc> {
         match self {
-            Self::Within(_) => None,
+            Self::Local => None,
             Self::Proposed(timestamp) | Self::Final(timestamp) => Some(timestamp),
         }
     }
@@ -67,12 +62,8 @@ impl TimestampMode {
     /// Decides how to handle a write, using the replica's clock. `wall_ms` is the wall-clock time. A transaction passes zero,
     /// which keeps `clock` from advancing to the wall-clock time.
     pub fn decide(self, clock: &mut Clock, wall_ms: u64, stored: StoredTimestamps, lifetime_ms: u64) -> Verdict {
-        let timestamp = match self {
-            Self::Within(span) => {
-                let next = clock.next_within(wall_ms, Some(stored.newest), span);
-                return next.map_or_else(Verdict::Refuse, Verdict::Store);
-            }
-            Self::Proposed(timestamp) | Self::Final(timestamp) => timestamp,
+        let Some(timestamp) = self.timestamp() else {
+            return Verdict::Store(clock.next_after(wall_ms, stored.newest));
         };
         let now = clock.now(wall_ms);
         let latest = now.max(stored.newest);

@@ -21,7 +21,6 @@ pub struct WaitQueue<T> {
     unusable_hash: Option<u64>,
     /// Set when a client is woken. It stays set after that client has left, until `expire_and_check_empty` recomputes it.
     has_woken: bool,
-    wakeup_timeout_ms: u64,
 }
 
 #[derive(Debug, Default)]
@@ -36,24 +35,16 @@ struct Waiter {
 }
 
 impl Waiter {
-    fn is_expired(&self, now_ms: u64, wakeup_timeout_ms: u64) -> bool {
+    fn is_expired(&self, now_ms: u64) -> bool {
         let has_missed_wakeup =
-            self.woken_ms.is_some_and(|woken_ms| now_ms.saturating_sub(woken_ms) >= wakeup_timeout_ms);
+            self.woken_ms.is_some_and(|woken_ms| now_ms.saturating_sub(woken_ms) >= WAKEUP_TIMEOUT_MS);
         has_missed_wakeup || now_ms.saturating_sub(self.entered_ms) >= ENTRY_TTL_MS
     }
 }
 
 impl<T> Default for WaitQueue<T> {
     fn default() -> Self {
-        Self::with_wakeup_timeout_ms(WAKEUP_TIMEOUT_MS)
-    }
-}
-
-impl<T> WaitQueue<T> {
-    /// Creates a queue in which a woken client has `wakeup_timeout_ms` milliseconds to take an item.
-    #[must_use]
-    pub fn with_wakeup_timeout_ms(wakeup_timeout_ms: u64) -> Self {
-        Self { waiting: BTreeMap::new(), unusable_hash: None, has_woken: false, wakeup_timeout_ms }
+        Self { waiting: BTreeMap::new(), unusable_hash: None, has_woken: false }
     }
 }
 
@@ -83,7 +74,7 @@ impl<T: Ord + Clone> WaitQueue<T> {
             if items_left == 0 {
                 break;
             }
-            if waiter.is_expired(now_ms, self.wakeup_timeout_ms) {
+            if waiter.is_expired(now_ms) {
                 expired.push(position.clone());
                 continue;
             }
@@ -101,22 +92,13 @@ impl<T: Ord + Clone> WaitQueue<T> {
         woken
     }
 
-    /// Returns whether a client was woken, and has neither left nor timed out.
-    #[must_use]
-    pub fn has_active_wakeup(&self, now_ms: u64) -> bool {
-        self.waiting
-            .values()
-            .any(|waiter| waiter.woken_ms.is_some() && !waiter.is_expired(now_ms, self.wakeup_timeout_ms))
-    }
-
     /// Returns whether a woken client must wait before it takes an item, because a client ahead of it was woken too and has not
     /// arrived yet.
     #[must_use]
     pub fn must_wait(&self, since_ms: u64, client: T, now_ms: u64) -> bool {
         let position = (since_ms, client);
-        let is_awaited = |waiter: &Waiter| {
-            waiter.woken_ms.is_some() && !waiter.has_arrived && !waiter.is_expired(now_ms, self.wakeup_timeout_ms)
-        };
+        let is_awaited =
+            |waiter: &Waiter| waiter.woken_ms.is_some() && !waiter.has_arrived && !waiter.is_expired(now_ms);
         self.waiting.get(&position).is_some_and(|waiter| waiter.woken_ms.is_some())
             && self.waiting.range(..position).any(|(_, waiter)| is_awaited(waiter))
     }
@@ -130,7 +112,7 @@ impl<T: Ord + Clone> WaitQueue<T> {
 
     /// Removes the clients that have timed out, and returns whether the queue is then empty.
     pub fn expire_and_check_empty(&mut self, now_ms: u64) -> bool {
-        self.waiting.retain(|_, waiter| !waiter.is_expired(now_ms, self.wakeup_timeout_ms));
+        self.waiting.retain(|_, waiter| !waiter.is_expired(now_ms));
         self.has_woken = self.waiting.values().any(|waiter| waiter.woken_ms.is_some());
         self.waiting.is_empty()
     }
@@ -203,19 +185,6 @@ mod tests {
         assert!(queue.must_wait(20, "b", 55));
         queue.leave(10, "a");
         assert!(!queue.must_wait(20, "b", 56));
-    }
-
-    #[test]
-    fn wakeup_stays_active_when_an_older_client_enters() {
-        let mut queue = WaitQueue::with_wakeup_timeout_ms(2000);
-        queue.enter(20, "b", 30);
-        assert!(!queue.has_active_wakeup(30));
-        assert_eq!(queue.wake(1, 30, 30), ["b"]);
-        queue.enter(10, "a", 40);
-        assert!(queue.has_active_wakeup(40) && !queue.has_active_wakeup(2030));
-        queue.leave(20, "b");
-        assert!(!queue.has_active_wakeup(50));
-        assert_eq!(queue.wake(1, 50, 50), ["a"]);
     }
 
     #[test]

@@ -5,7 +5,7 @@
 use crate::hlc::Hlc;
 use crate::object::{Context, Payload};
 use crate::preference::MemberIndex;
-use crate::ring::{DATA_LEVEL_EXACT_DELETE, Placement};
+use crate::ring::Placement;
 use crate::timestamping::TimestampMode;
 
 /// One write.
@@ -97,8 +97,6 @@ pub struct Route<'a> {
     pub placement: &'a Placement,
     /// This node, unless it is a guest.
     pub me: Option<MemberIndex>,
-    /// The ring's data level.
-    pub level: u32,
 }
 
 impl Route<'_> {
@@ -124,11 +122,7 @@ impl Route<'_> {
     #[must_use]
     pub fn coordinate(&self) -> Step {
         let is_deletion = self.write.payload == Payload::Tombstone && self.write.causality == Causality::Overwrite;
-        if is_deletion && self.level >= DATA_LEVEL_EXACT_DELETE {
-            Step::Delete
-        } else {
-            Step::Store(OnClaim::Reject)
-        }
+        if is_deletion { Step::Delete } else { Step::Store(OnClaim::Reject) }
     }
 
     /// Returns the step that follows `step`.
@@ -141,8 +135,8 @@ impl Route<'_> {
                 Step::Done(Written { existed, ..written })
             }
             (_, StepResult::Written(written)) => Step::Done(written),
-            // The node that has chosen the timestamp repeats an outdated write. With `Within`, that is this replica.
-            (&Step::Store(on_claim), Outdated(written, TimestampMode::Within(_), _)) => {
+            // The node that has chosen the timestamp repeats an outdated write. With `Local`, that is this replica.
+            (&Step::Store(on_claim), Outdated(written, TimestampMode::Local, _)) => {
                 Step::StoreAgain(on_claim, written.existed)
             }
             (_, Outdated(_, _, later)) => Step::Restart(Some(later)),
@@ -171,8 +165,7 @@ mod tests {
     fn steps_depend_on_the_node_and_on_earlier_results() {
         let write = &Write { payload: Payload::Tombstone, expires_at_ms: None, causality: Causality::Overwrite };
         let placement = &Placement { preference: vec![MemberIndex(0), MemberIndex(1)], pending: None, epoch: 1 };
-        let route =
-            |me: Option<u16>| Route { write, placement, me: me.map(MemberIndex), level: DATA_LEVEL_EXACT_DELETE };
+        let route = |me: Option<u16>| Route { write, placement, me: me.map(MemberIndex) };
         for (me, has_space, steps) in [
             (Some(0), true, &[Delete, Store(Reject), Transact, Store(Bypass)][..]),
             (Some(0), false, &[Forward, Delete]),

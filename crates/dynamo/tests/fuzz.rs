@@ -15,8 +15,7 @@ use dynamo::object::{
 };
 use dynamo::preference::MemberIndex;
 use dynamo::ring::{
-    DATA_LEVEL_1, DATA_LEVEL_MAX, Member, MemberState, PendingReplicas, Phase, Placement, Quorums, Ring, RingView,
-    Target, from_json, to_json,
+    Member, MemberState, PendingReplicas, Phase, Placement, Quorums, Ring, RingView, Target, from_json, to_json,
 };
 use dynamo::token::{HashKey, Token};
 use dynamo::transaction::{Answer, BallotNumber, BatchId, Item, Message, Proposal, Record, patch};
@@ -35,34 +34,30 @@ fn budget(bytes: &[u8]) -> usize {
 fn random_change(rng: &mut FuzzRng) -> Change {
     let name = |rng: &mut FuzzRng| Bytes::from(vec![b'a' + rng.below(4) as u8; 1 + rng.below(3)]);
     let by = rng.any().cast_signed() >> rng.below(64);
-    match rng.below(12) {
+    match rng.below(6) {
         0 => Change::Increment { by },
         1 => Change::AddMembers(vec![name(rng), name(rng)]),
-        2 => Change::RemoveMembers(vec![name(rng)]),
-        3 => Change::SetFields(vec![(name(rng), name(rng)), (name(rng), name(rng))]),
-        4 => Change::RemoveFields(vec![name(rng)]),
-        5 => Change::IncrementField { field: name(rng), by },
-        6 => Change::ReplaceField { field: name(rng), expected: None, value: name(rng) },
-        7 => {
+        2 => {
             let if_present = ExpiryCondition::Present { later: rng.below(2) == 0, earlier: false };
             let only = if rng.below(2) == 0 { ExpiryCondition::Always } else { if_present };
             Change::Expire { at_ms: Some(rng.any() >> rng.below(64)), only, read: rng.below(2) == 0 }
         }
-        8 => Change::Replace {
+        3 => Change::Replace {
             bytes: (!rng.one_in(4)).then(|| name(rng)),
             expiry: if rng.below(2) == 0 { Expiry::Keep } else { Expiry::At(Some(rng.any() >> 20)) },
             only: if rng.below(2) == 0 { Condition::Always } else { Condition::Equal(name(rng)) },
             read: rng.below(2) == 0,
         },
-        9 => Change::Append(name(rng)),
-        10 => Change::TakeMembers(vec![name(rng)]),
+        4 => Change::Append(name(rng)),
         _ => Change::SetRange { offset: rng.number(), bytes: name(rng) },
     }
 }
 
 /// Generates an object by applying random changes and merges to three replicas of a key.
 fn random_object(rng: &mut FuzzRng) -> Object {
-    let mut objects = [Object::default(), Object::default(), Object::default()];
+    // Half of the keys start with the data of an early level.
+    let recorded = crate::old_objects::RECORDED.get(rng.below(2 * crate::old_objects::RECORDED.len()));
+    let mut objects = recorded.map(|(objects, _)| objects.clone()).unwrap_or_default();
     for _ in 0..rng.below(12) {
         let at = rng.below(3);
         let actor = Actor { incarnation: at as u64, birth: rng.below(3) as u64 };
@@ -81,7 +76,7 @@ fn random_object(rng: &mut FuzzRng) -> Object {
             }
             _ => {
                 let now_ms = (1 << rng.below(40)).min(timestamp.millis());
-                let write = WriteContext { actor, timestamp, now_ms, level: DATA_LEVEL_1 };
+                let write = WriteContext { actor, timestamp, now_ms };
                 let requested = random_change(rng);
                 if requested.bytes() > VALUE_BYTES_MAX {
                     continue;
@@ -132,7 +127,7 @@ fn check_apply(change: &Change, object: &Object) {
         return;
     };
     let budget = 64 * (object.encoded_len() + change.encode().len()) + 8 * VALUE_BYTES_MAX + 4096;
-    let write = WriteContext { actor, timestamp: Hlc(timestamp), now_ms: NOW_MS, level: DATA_LEVEL_MAX };
+    let write = WriteContext { actor, timestamp: Hlc(timestamp), now_ms: NOW_MS };
     if let (Some(changed), _) = with_memory_limit(budget, || object.change(change, write)) {
         assert_eq!(Object::decode(changed.encode()).as_ref(), Ok(&changed));
     }
@@ -145,7 +140,7 @@ fn decoders_of_objects_survive_anything() {
         let requested = random_change(rng);
         assert_eq!(Change::decode(requested.encode()).as_ref(), Ok(&requested));
         let actor = Actor { incarnation: 1, birth: 1 };
-        let write = WriteContext { actor, timestamp: Hlc(1 << 60), now_ms: 1, level: DATA_LEVEL_1 };
+        let write = WriteContext { actor, timestamp: Hlc(1 << 60), now_ms: 1 };
         let (_, outcome) = match requested.bytes() <= VALUE_BYTES_MAX {
             true => first.change(&requested, write),
             false => (None, Outcome::Number(1)),
@@ -204,7 +199,6 @@ fn random_ring(rng: &mut FuzzRng) -> Ring {
         epoch,
         quorums: Quorums { n, r, w, sloppy: rng.one_in(2) },
         level: if rng.one_in(2) { 1 } else { 2 },
-        created_at_level: None,
         copy_bytes_per_second: rng.number(),
         policy: dynamo::ring::Policy { read_only: rng.one_in(2), ..Default::default() },
         hash_key: HashKey([7; 16]),

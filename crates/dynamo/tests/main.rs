@@ -11,6 +11,7 @@ mod object_codec;
 mod object_history;
 mod object_laws;
 mod object_scenarios;
+mod old_objects;
 mod preference;
 mod protocol;
 mod quorum;

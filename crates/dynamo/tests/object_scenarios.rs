@@ -13,7 +13,6 @@ use dynamo::hlc::Hlc;
 use dynamo::object::{
     Actor, Change, Context, FieldExpiry, Kind, Object, Payload, Value, WriteContext, pack_expiring_hash,
 };
-use dynamo::ring::DATA_LEVEL_4;
 
 const A: Actor = Actor { incarnation: 0xa, birth: 1 };
 const B: Actor = Actor { incarnation: 0xb, birth: 1 };
@@ -188,20 +187,19 @@ fn hash_expires_with_its_last_field() {
 /// Each transaction ballot and each node restart adds a new actor. An actor's entry is *obsolete* once its value is replaced.
 #[test]
 fn obsolete_version_vector_entries_can_be_pruned() {
-    let write_context = |birth, level| {
+    let write_context = |birth| {
         // Real incarnations start with the bits `10`. `for_transactions` inverts all bits, and `01` marks a transaction's actor.
         let incarnation = 1 << 63;
         let actor = Actor::for_transactions(incarnation, birth);
-        WriteContext { actor, timestamp: Hlc::from_wall(birth), now_ms: birth, level }
+        WriteContext { actor, timestamp: Hlc::from_wall(birth), now_ms: birth }
     };
     let add = |object: &Object, context| object.change(&Change::Increment { by: 2 }, context).0.unwrap();
-    // 99 plain writes, then 100 increments in the CRDT counter format of data level 3, then 100 increments at data level 4.
+    // 99 plain writes, and then 200 increments.
     let set = (1..100)
         .fold(Object::default(), |object, birth| object.overwrite(Actor { birth, ..A }, value("5", birth)));
-    let crdt_counter = (100..200).fold(set, |object, birth| add(&object, write_context(birth, DATA_LEVEL_4 - 1)));
-    let counter = (200..300).fold(crdt_counter, |object, birth| add(&object, write_context(birth, DATA_LEVEL_4)));
+    let counter = (100..300).fold(set, |object, birth| add(&object, write_context(birth)));
     assert_eq!(visible_string(&counter, NOW_MS).unwrap(), "405");
-    assert_eq!(counter.obsolete_entries(), 99 + 100 + 99);
+    assert_eq!(counter.obsolete_entries(), 99 + 199);
 
     let is_replica = |incarnation| incarnation == A.incarnation;
     let prunable = counter.prunable_entries(is_replica, usize::MAX);
@@ -231,7 +229,7 @@ fn node_reuses_its_trusted_actor_despite_higher_old_births() {
 #[test]
 fn write_after_flush_starts_empty_and_old_copies_resurrect_nothing() {
     let add = |object: &Object, by, timestamp| {
-        let context = WriteContext { actor: B, timestamp: Hlc(timestamp), now_ms: NOW_MS, level: DATA_LEVEL_4 };
+        let context = WriteContext { actor: B, timestamp: Hlc(timestamp), now_ms: NOW_MS };
         object.change(&Change::Increment { by }, context).0.unwrap()
     };
     let first = add(&Object::default(), 3, 1);

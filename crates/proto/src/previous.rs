@@ -2,8 +2,11 @@
 //!
 //! Empty this module after each release. Each item then shows, as a compile error, which code has become needless.
 //!
-//! The sidecar and the Redis front end do not depend on this crate. Their only such item is
-//! `annulus_pki::PREVIOUS_SIDECAR_PROTOCOL`.
+//! The crates below this one cannot call it. These of their items go at the same time:
+//!
+//! * `annulus_pki::PREVIOUS_SIDECAR_PROTOCOL`
+//! * `annulus_redis::previous`, for leaders that lack listings and flushes in transactions
+//! * `dynamo::object::Change::AddMembers`, and `created_at_level` in the ring document
 
 use crate::PROTOCOL;
 use crate::v1::{

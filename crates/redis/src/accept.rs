@@ -5,7 +5,6 @@ use crate::clients::metrics::FrontEndMetrics;
 use crate::clients::{ClientIo, Endpoints};
 use crate::connection;
 use crate::connection::client_timeout::Stall;
-use crate::execution::legacy::across_slots::CrossSlotExecutor;
 use crate::local_commands::client::ServerClientLister;
 use crate::protocol::KILLED;
 use crate::scripting::scripts::Scripts;
@@ -81,7 +80,6 @@ pub async fn serve<I, IO>(
         )),
         home_slots: Default::default(),
         large_transactions: Default::default(),
-        across_slots: CrossSlotExecutor::new(store.clone()),
         memory: metrics.memory.clone(),
         broker: store.broker(),
         store,

@@ -9,10 +9,7 @@ use crate::protocol::reply::Protocol;
 use crate::store::{Causality, CommandStore, Consistency, KeyValue, RequestError, Write, Written};
 use crate::users::user::User;
 use bytes::Bytes;
-use dynamo::object::{
-    Change, ExpiryCondition, Kind, Object, Outcome, Payload, Refusal, Visible, pack_string, packed,
-};
-use dynamo::ring::DATA_LEVEL_1;
+use dynamo::object::{Change, ExpiryCondition, Kind, Object, Outcome, Payload, Visible, pack_string};
 use parking_lot::Mutex;
 use std::net::IpAddr;
 use std::ops::Deref;
@@ -146,11 +143,6 @@ impl<'a> Store<'a> {
         memory.check_request_fits(own_bytes, *bytes).err().unwrap_or(error)
     }
 
-    /// Whether collections may be written as [B+trees](crate::collections). That requires data level 2 or higher.
-    pub(crate) fn supports_trees(&self) -> bool {
-        self.inner.level() > DATA_LEVEL_1
-    }
-
     /// Reads a key.
     pub(crate) async fn read(&self, key: &Bytes) -> Result<ReadResult, RequestError> {
         let object = match self.prefetched.and_then(|prefetched| prefetched.lock().take()) {
@@ -177,18 +169,6 @@ impl<'a> Store<'a> {
     ) -> Result<Written, RequestError> {
         // A string is escaped if it starts with the marker that identifies a stored collection.
         self.write_value(&key, pack_string(value), expires_at_ms).await
-    }
-
-    /// Writes a collection as a single value, and preserves the key's expiry time. Must be called in a transaction, because
-    /// otherwise one of two concurrent writes would be lost.
-    pub(crate) async fn write_packed(&self, key: &Bytes, kind: Kind, data: &[u8]) -> Result<(), CommandError> {
-        let bytes = data.len() as u64;
-        let bytes_max = self.inner.limits().collection_bytes_max as u64;
-        if bytes > bytes_max {
-            return Err(CommandError::Refused(Refusal::TooLarge { bytes, bytes_max }));
-        }
-        let expires_at_ms = self.read(key).await?.visible().and_then(|visible| visible.expires_at_ms);
-        Ok(self.write_value(key, packed(kind, data), expires_at_ms).await.map(drop)?)
     }
 
     /// Writes an already encoded value, such as an escaped string or a packed collection. It supersedes all values that the

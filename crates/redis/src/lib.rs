@@ -22,6 +22,7 @@ pub mod hot_keys;
 mod json;
 mod keyspace;
 mod local_commands;
+mod previous;
 pub mod protocol;
 pub mod rdb;
 pub mod script_cache;
@@ -43,9 +44,7 @@ pub use commands::available_items;
 pub use commands::pubsub::stored_classes;
 // The hash slot of a key.
 pub use dynamo::token::slot;
-// `legacy` executes commands across hash slots below data level 5, without atomicity.
-pub use execution::legacy::across_slots::CrossSlotExecutor;
-pub use execution::legacy::backups::BackupRegistry;
+pub use execution::old::{finish_transfer_program, rescued_key};
 pub use execution::runner::Runner;
 // `sweep` deletes expired hash fields, and the unused pages of large collections.
 pub use execution::sweep::{

@@ -16,8 +16,8 @@ pub use sha1_smol::Digest;
 const CACHE_BYTES_MAX: usize = 8 << 20;
 /// The approximate memory of an entry, in addition to its text.
 const ENTRY_BYTES: usize = 384;
-/// How long a stored script is used without checking that it is still stored. Nodes of version 0.9.0 and earlier do not announce
-/// a `SCRIPT FLUSH`.
+/// How long a stored script is used without checking that it is still stored. This node may have missed the
+/// announcement of a `SCRIPT FLUSH`.
 const REVALIDATE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A node's cached scripts.

@@ -49,7 +49,7 @@ impl Page {
     #[must_use]
     pub fn of(&self, Found { object, is_from_fallbacks }: &Found, now_ms: u64) -> Siblings {
         let mut siblings =
-            if object.is_plain() { self.select(object, now_ms) } else { legacy_siblings(object, now_ms) };
+            if object.is_plain() { self.select(object, now_ms) } else { old_siblings(object, now_ms) };
         if *is_from_fallbacks {
             // Remove blind deletions from the context. A blind deletion was written while no replica was
             // reachable, and hides values that only the replicas have. A write that replaced the deletion but not
@@ -83,7 +83,7 @@ impl Page {
 
 /// Returns all siblings of an object that has a counter, set or hash from an old data level. The old format stores
 /// these types outside the object's values.
-fn legacy_siblings(object: &Object, now_ms: u64) -> Siblings {
+fn old_siblings(object: &Object, now_ms: u64) -> Siblings {
     if object.is_collection(now_ms) {
         return Siblings::default();
     }

@@ -64,9 +64,6 @@ pub trait CommandStore: Send + Sync + 'static {
     /// Waits until the other nodes can take more keyspace events.
     async fn wait_for_subscribers(&self) {}
 
-    /// Returns the ring's data level, which limits writes to formats that every member can read.
-    fn level(&self) -> u32;
-
     /// Returns a number that is unique among everything written in the same hash slot.
     fn unique_number(&self) -> u64 {
         rand::random()
@@ -135,8 +132,7 @@ pub trait KeyValue: CommandStore {
     /// Reads keys, runs a program over them and stores its writes, atomically and in isolation from other transactions. It needs a majority
     /// of the replicas of each hash slot. Returns the program's reply.
     ///
-    /// The leader of the first key's slot runs the program, which may ask for more keys. Below data level 5, all keys must be in
-    /// that slot.
+    /// The leader of the first key's slot runs the program, which may ask for more keys.
     ///
     /// After [`RequestError::Uncertain`] and [`RequestError::Storage`] the outcome is unknown. After other errors nothing was written.
     async fn transact(
@@ -214,10 +210,6 @@ pub trait KeyValue: CommandStore {
     /// Returns the registry of watched keys, if the store garbage-collects tombstones.
     fn watchers(&self) -> Option<Arc<Watchers>>;
 
-    /// Whether clients that use [`CLIENT TRACKING`](Broker::has_tracking_clients) are notified of all changed keys, whichever node
-    /// changed them.
-    fn tracks_all_changes(&self) -> bool;
-
     /// Replaces the values of `replaced`, which is the result of a quorum read, with new siblings. The siblings
     /// are written in the order of `values`. Only the payloads and expiry times of `values` are used.
     async fn put_siblings(
@@ -260,9 +252,9 @@ pub trait KeyValue: CommandStore {
     fn is_sparse(&self, database: Database) -> bool;
 
     /// Returns the number of keys in a database across the cluster, as counted by the first responding replica of each partition.
-    /// Tombstones are excluded, and expired keys count until they are garbage-collected. Returns `None` if a node of version 0.6.0 or
-    /// earlier would have to count a database other than 0. Fails if a read of some key with these options would.
-    async fn key_count(&self, database: Database, options: Consistency) -> Result<Option<u64>, RequestError>;
+    /// Tombstones are excluded, and expired keys count until they are garbage-collected. Fails if a read
+    /// of some key with these options would.
+    async fn key_count(&self, database: Database, options: Consistency) -> Result<u64, RequestError>;
 
     /// Returns this node's current ring, or `None` until it has received one.
     fn ring(&self) -> Option<Arc<RingView>>;

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use dynamo::anti_entropy::participants;
 use dynamo::preference::MemberIndex;
 use dynamo::replicate::LocalRing;
-use dynamo::ring::{DATA_LEVEL_1, DocumentError, Member, Placement, Ring, RingView, from_json};
+use dynamo::ring::{DATA_LEVEL, DocumentError, Member, Placement, Ring, RingView, from_json};
 use dynamo::token::Token;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -177,6 +177,9 @@ pub enum InstallError {
     /// The text is not a ring document.
     #[error(transparent)]
     Document(#[from] DocumentError),
+    /// The ring has an earlier data level, at which this release does not serve.
+    #[error("the ring has data level {0}, but this version needs level {DATA_LEVEL}; see docs/upgrade.md")]
+    Level(u32),
     /// The document belongs to another cluster.
     #[error("the ring belongs to cluster {theirs}, this node to cluster {ours}")]
     OtherCluster {
@@ -303,11 +306,6 @@ impl RingState {
         *self.epoch.borrow()
     }
 
-    /// Returns the ring's data level, which determines the formats that may be written.
-    pub(crate) fn data_level(&self) -> u32 {
-        self.with_current(|installed| installed.view.ring().level).unwrap_or(DATA_LEVEL_1)
-    }
-
     /// Returns the token of a key in the current ring.
     pub(crate) fn token_of(&self, key: &[u8]) -> Token {
         self.with_current(|installed| installed.view.token(key)).unwrap_or_default()
@@ -374,6 +372,9 @@ impl RingState {
         let current = self.epoch();
         if ring.epoch <= current {
             return Ok(current);
+        }
+        if ring.level < DATA_LEVEL {
+            return Err(InstallError::Level(ring.level));
         }
         let epoch = ring.epoch;
         if epoch - current > EPOCH_STEP_MAX {
@@ -471,6 +472,19 @@ mod tests {
             ring.partitions[index].pending = Some(PendingReplicas { list, phase });
         }
         ring
+    }
+
+    #[tokio::test]
+    async fn ring_of_an_earlier_data_level_is_refused() {
+        let engine = Arc::new(crate::storage::MemoryEngine::new());
+        let limits = annulus_store::config::Limits::default();
+        let committer = Committer::inline(engine.clone(), &limits, Duration::ZERO, |_, _| {});
+        let state = RingState::open(Uuid::nil(), Uuid::from_u128(1), engine.as_ref(), committer, None).unwrap();
+        let document = |level| SignedRing::unsigned(dynamo::ring::to_json(&Ring { level, ..ring() }));
+        let refused = state.install(document(5), || {}).await;
+        assert!(matches!(refused, Err(InstallError::Level(5))), "{refused:?}");
+        assert!(state.load().is_none() && read_ring(engine.as_ref()).unwrap().is_none());
+        assert_eq!(state.install(document(DATA_LEVEL), || {}).await.unwrap(), 1);
     }
 
     #[test]

@@ -3,11 +3,10 @@
 //! A wrong value here can lose a write or return a stale one, and most tests would still pass. The compiler checks the inequalities
 //! between constants, and [`Lifetimes::of`] checks those that involve the configured timeouts.
 //!
-//! Two more such times belong to the clocks in `dynamo`: [`TOLERANCE_US`] and [`Clock::DRIFT_MAX_MS`]. Below data level 5, the forward
-//! timeout also bounds the timestamps of each attempt: see `quorum/timestamps/legacy.rs`. All other times in this crate affect only speed
-//! or availability.
+//! Two more such times belong to the clocks in `dynamo`: [`TOLERANCE_US`] and [`Clock::DRIFT_MAX_MS`]. All other times in this crate
+//! affect only speed or availability.
 //!
-//! Nodes of different versions serve in one ring, so each inequality must also hold between a new value and the released ones.
+//! Nodes of different versions serve in one ring, so each inequality must also hold between a new value and that of the previous release.
 
 use annulus_store::config::Limits;
 use dynamo::clock_vote::TOLERANCE_US;

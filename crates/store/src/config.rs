@@ -13,8 +13,6 @@ pub struct Limits {
     pub key_bytes_max: usize,
     /// Maximum value length, in bytes.
     pub value_bytes_max: usize,
-    /// Maximum size of a collection that is stored as a single object (the format of data level 1), in bytes.
-    pub collection_bytes_max: usize,
     /// Maximum number of concurrent values (siblings) of one key.
     pub siblings_max: usize,
     /// Maximum number of client connections on the RESP and gRPC ports together. At the limit, a new connection replaces the
@@ -88,9 +86,8 @@ pub struct RedisSettings {
     pub token_keys: Option<PathBuf>,
     /// Whether unauthenticated clients have all permissions even though users are configured.
     pub login_optional: bool,
-    /// How transactions over several hash slots execute. `None` means `Atomic` if the ring was created at data level 5 or later, and
-    /// `Batch` otherwise.
-    pub cross_slot_transactions: Option<CrossSlotTransactions>,
+    /// How transactions over several hash slots execute.
+    pub cross_slot_transactions: CrossSlotTransactions,
     /// Which of a connection's writes take effect in order. `None` means `Connection` if `EXEC` is atomic across hash slots, and `Key`
     /// otherwise.
     pub pipeline_order: Option<PipelineOrder>,
@@ -115,11 +112,12 @@ pub enum ClientTls {
 }
 
 /// How transactions over several hash slots execute.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub enum CrossSlotTransactions {
-    /// EXEC is atomic. Below data level 5, this is the same as `batch`.
+    /// EXEC is atomic.
+    #[default]
     Atomic,
-    /// EXEC executes slot by slot. At data level 5, it is atomic after WATCH.
+    /// EXEC executes slot by slot, except after WATCH.
     Batch,
     /// Transactions over several hash slots fail with `CROSSSLOT`, as in Redis Cluster.
     Refuse,
@@ -142,7 +140,6 @@ impl Default for Limits {
             // The engine accepts keys below 64 KiB, and the key of a hint is 24 bytes longer than the original key.
             key_bytes_max: (64 << 10) - 1 - 24,
             value_bytes_max: 8 << 20,
-            collection_bytes_max: 1 << 20,
             siblings_max: 100,
             connections_max: 10_000,
             http_connections_max: 256,

@@ -26,7 +26,7 @@ impl Database {
     pub const SCRIPTS: Self = Self(Self::COUNT);
     /// The internal database for the *pages* into which large collections are split, invisible to clients.
     pub const PAGES: Self = Self(Self::COUNT + 1);
-    /// The internal database for values that a command such as `RENAME` is moving between hash slots, invisible to clients.
+    /// The internal database for the [transfers](crate::old) of early data levels, invisible to clients.
     pub const TRANSFERS: Self = Self(Self::COUNT + 2);
 
     /// Returns all databases, including the internal ones, in numeric order.

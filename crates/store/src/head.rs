@@ -22,12 +22,11 @@ pub struct Head {
     /// Additional metadata, specific to the data type.
     #[prost(bytes = "bytes", tag = "4")]
     pub metadata: Bytes,
-    /// The root page of a last tree that is still being built from the others. Versions up to 0.7.0 ignore this field, and drop it
-    /// when they modify the collection, so it is never stale.
+    /// The root page of a last tree that is still being built from the others.
     #[prost(bytes = "bytes", optional, tag = "5")]
     pub unfinished_root: Option<Bytes>,
     /// Identifies the state in which a client has left a hash, if only expired fields have been deleted since. Every other change of the
-    /// head drops this field, also in earlier versions.
+    /// head drops this field.
     #[prost(fixed64, optional, tag = "6")]
     pub swept_from: Option<u64>,
 }

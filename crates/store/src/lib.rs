@@ -6,6 +6,7 @@ pub mod flush_times;
 mod head;
 pub mod hidden_keys;
 pub mod histogram;
+pub mod old;
 mod page_key;
 mod programs;
 mod requests;

@@ -1,6 +1,5 @@
 //! The arguments, results and errors of requests to the store.
 
-use crate::page_key::PageKey;
 use bytes::Bytes;
 use dynamo::object::Object;
 use dynamo::ring::Quorums;
@@ -35,31 +34,9 @@ impl From<Object> for Found {
 pub struct AwaitedKey {
     /// The key in its stored form.
     pub key: Bytes,
-    /// Empty if the client waits for any element of a list or sorted set. Otherwise it encodes either which stream entries the
-    /// client waits for (see the front end's `available_items`), or a [slot lock](AwaitedKey::is_slot_lock).
+    /// Empty if the client waits for any element of a list or sorted set. Otherwise it encodes which stream entries the
+    /// client waits for (see the front end's `available_items`).
     pub condition: Bytes,
-}
-
-/// The value of `AwaitedKey::condition` for a slot lock. The conditions of clients that wait for stream entries start with a
-/// different byte.
-const SLOT_LOCK: &[u8] = &[3];
-
-impl AwaitedKey {
-    /// Returns the `AwaitedKey` with which a client waits for the lock of a hash slot.
-    pub fn slot_lock(slot: u16) -> Self {
-        // The key only names the queue. `PageKey` provides a key in this slot that is invisible to clients.
-        Self {
-            key: PageKey { slot, collection_id: 0, number: 0 }.stored_key(),
-            condition: Bytes::from_static(SLOT_LOCK),
-        }
-    }
-
-    /// Whether this is a wait for a slot lock: temporary exclusive use of a hash slot. The lock is advisory: it does not stop
-    /// commands that do not ask for it.
-    #[must_use]
-    pub fn is_slot_lock(&self) -> bool {
-        self.condition == SLOT_LOCK
-    }
 }
 
 /// A client's position in a wait queue.

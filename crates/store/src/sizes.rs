@@ -164,17 +164,13 @@ const OBJECT_OVERHEAD_BYTES: usize = 64 << 10;
 pub struct ObjectBounds {
     /// Maximum size of an object for each of its siblings, in bytes: a value of the maximum length, plus overhead.
     string_bytes_max: usize,
-    collection_bytes_max: usize,
 }
 
 impl ObjectBounds {
     /// Derives the maximum sizes from the configured limits.
     #[must_use]
     pub fn of(limits: &Limits) -> Self {
-        Self {
-            string_bytes_max: limits.value_bytes_max + OBJECT_OVERHEAD_BYTES,
-            collection_bytes_max: limits.collection_bytes_max,
-        }
+        Self { string_bytes_max: limits.value_bytes_max + OBJECT_OVERHEAD_BYTES }
     }
 
     /// Checks the size of an object.
@@ -184,9 +180,9 @@ impl ObjectBounds {
     pub fn check(&self, object: &Object) -> Result<(), Refusal> {
         let siblings = object.sibling_count();
         let bytes = object.encoded_len();
-        let bytes_max =
-            if siblings > 0 { self.string_bytes_max.saturating_mul(siblings) } else { self.collection_bytes_max };
-        if bytes > bytes_max {
+        let bytes_max = self.string_bytes_max.saturating_mul(siblings);
+        // An object without siblings is a collection of data level 1, which no client's change can grow.
+        if siblings > 0 && bytes > bytes_max {
             return Err(Refusal::TooLarge { bytes: bytes as u64, bytes_max: bytes_max as u64 });
         }
         Ok(())

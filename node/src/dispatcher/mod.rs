@@ -30,7 +30,7 @@ use annulus_replication::coordinator::Coordinator;
 use annulus_replication::replica::split_storage_key;
 use bytes::Bytes;
 use dynamo::object::{Change, Object, Outcome, Value};
-use dynamo::ring::{DATA_LEVEL_1, Policy, RingView};
+use dynamo::ring::{Policy, RingView};
 use futures::future::{BoxFuture, FutureExt};
 use futures::stream::{self, StreamExt};
 use std::collections::BTreeMap;
@@ -141,10 +141,6 @@ impl CommandStore for Dispatcher {
 
     fn now_ms(&self) -> u64 {
         self.parts.replica.clock.now_ms()
-    }
-
-    fn level(&self) -> u32 {
-        self.ring().map_or(DATA_LEVEL_1, |view| view.ring().level)
     }
 
     fn cluster(&self) -> Option<&dyn KeyValue> {
@@ -267,10 +263,6 @@ impl KeyValue for Dispatcher {
         Some(self.parts.replica.observers.watchers.clone())
     }
 
-    fn tracks_all_changes(&self) -> bool {
-        true
-    }
-
     async fn put_siblings(
         &self,
         key: &Bytes,
@@ -305,8 +297,8 @@ impl KeyValue for Dispatcher {
         self.parts.replica.summary.counters.is_sparse(database)
     }
 
-    async fn key_count(&self, database: Database, options: Consistency) -> Result<Option<u64>, RequestError> {
-        self.coordinator.quorum.with_timeout(self.key_counter.count_keys(database, options)).await.map(Some)
+    async fn key_count(&self, database: Database, options: Consistency) -> Result<u64, RequestError> {
+        self.coordinator.quorum.with_timeout(self.key_counter.count_keys(database, options)).await
     }
 
     fn ring(&self) -> Option<Arc<RingView>> {

@@ -2,7 +2,7 @@
 //!
 //! There are two kinds of work. A *removal* erases a tombstone or an expired key from all replicas. A *sweep* is a
 //! transaction that deletes expired hash fields or unused *pages* (the separately stored B+tree nodes of a large collection), or
-//! finishes an interrupted *transfer* (a move across hash slots by a command such as `RENAME`, below data level 5).
+//! finishes a [transfer](annulus_store::old) of an early data level.
 
 use super::expiry::{DeadKey, DeadKeyQueue, EVENT_AGE_MAX_MS, Expiry, Watermarks};
 use super::leader::Leader;
@@ -23,7 +23,7 @@ use dynamo::token::{SLOTS, Token, slots};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
+use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 use tokio::time::Instant;
 use tonic::Status;
@@ -44,10 +44,7 @@ pub struct Collector {
     pub(super) leader: Leader,
     pub(super) stats: Mutex<CollectorStats>,
     pub(super) removals: Removals,
-    /// Sweeps of unused pages and expired hash fields.
-    pub(crate) collection_sweeps: SweepQueue,
-    /// Sweeps of transfers. They have their own queue because clients wait for interrupted transfers to finish.
-    pub(crate) transfer_sweeps: SweepQueue,
+    pub(crate) sweeps: SweepQueue,
     /// Slots with unused pages for which no sweep is queued.
     pub(super) unswept: SlotSet,
     /// Slots whose pending work may be recorded only in memory. They are scanned again after a restart.
@@ -58,8 +55,6 @@ pub struct Collector {
     pub(super) announced_expiries: Watermarks,
     /// For each slot, the latest expiry that was delivered to this node's subscribers, whichever node published the event.
     delivered_expiries: Watermarks,
-    /// All backups with numbers below this value have ended, so the data that transfers have retained for them can be deleted.
-    pub(super) backups_ended_below: AtomicU64,
     /// Minimum interval between rounds of garbage collection.
     pub(super) interval: Duration,
     /// An object's version vector is pruned when it has more obsolete entries than this: entries whose values were all replaced.
@@ -117,14 +112,12 @@ impl Collector {
             leader: Leader::new(ring.clone(), replica.clone(), peers),
             stats: Mutex::default(),
             removals: Removals::default(),
-            collection_sweeps: SweepQueue::default(),
-            transfer_sweeps: SweepQueue::default(),
+            sweeps: SweepQueue::default(),
             unswept: SlotSet::default(),
             tracked: SlotSet::default(),
             dead_keys: DeadKeyQueue::default(),
             announced_expiries: Watermarks::since(replica.clock.now_ms().saturating_sub(unannounced_ms)),
             delivered_expiries: Watermarks::since(replica.clock.now_ms()),
-            backups_ended_below: AtomicU64::new(0),
             interval: limits.gc_interval,
             obsolete_entries_max: limits.obsolete_entries_max,
             blocked_since: Mutex::default(),
@@ -237,8 +230,7 @@ impl Collector {
     /// sweep again.
     pub(super) fn queue_sweep(&self, slot: u16, sweep: Sweep) -> bool {
         self.tracked.insert(slot);
-        let queue = if sweep.is_for_transfer() { &self.transfer_sweeps } else { &self.collection_sweeps };
-        queue.push(slot, sweep).unwrap_or_else(|rejected| {
+        self.sweeps.push(slot, sweep).unwrap_or_else(|rejected| {
             self.retry_later(slot, &rejected);
             false
         })
@@ -259,13 +251,12 @@ impl Collector {
     }
 
     /// Returns the disk space, with the reserve subtracted from the free bytes, or `None` if it is unknown.
-    pub(super) fn available_disk(&self) -> Option<DiskSpace> {
+    fn available_disk(&self) -> Option<DiskSpace> {
         let disk = self.replica.engine().disk().ok()?;
         Some(DiskSpace { bytes_free: disk.bytes_free.saturating_sub(self.disk_reserve_bytes), ..disk })
     }
 
-    /// Returns the reachable members, including this node. Nodes of version 0.4.0 and earlier are skipped, because they do not finish
-    /// interrupted transfers.
+    /// Returns the reachable members, including this node.
     pub(super) fn reachable_members(&self, installed: &InstalledRing) -> BTreeSet<MemberIndex> {
         let is_up = |member: &MemberIndex| {
             let peer = || self.leader.peers.by_index(*member);

@@ -4,8 +4,7 @@
 //! Each slot has a *due time*, at which it needs its next scan. A scan finds two kinds of work for other loops:
 //!
 //! * *Removals* erase flushed keys and obsolete version-vector entries from all replicas.
-//! * *Sweeps* are transactions that delete expired hash fields, delete unused pages, or finish transfers. A *transfer* moves a value
-//!   to another slot, for a command such as `RENAME`.
+//! * *Sweeps* are transactions that delete expired hash fields, delete unused pages, or finish [transfers](annulus_store::old).
 //!
 //! A key is *flushed* if `FLUSHDB` or `FLUSHALL` has hidden it but it is still stored. A node *owns* the slots whose garbage it
 //! collects.
@@ -15,27 +14,23 @@
 
 use super::announce::Announcer;
 use super::collector::{Collector, is_moving};
-use super::pages::{Pages, RetainedTransfers};
+use super::pages::Pages;
 use super::scan::{Budget, OwnedSlots, ScannedObject, SlotReader, scan_cost};
 use super::sweep_queue::Sweep;
 use annulus_proto::v1::DeadObject;
 use annulus_replication::replica::{PRUNE_INTERVAL_MS, slot_token};
 use annulus_replication::ring_state::InstalledRing;
 use annulus_replication::storage::EngineError;
-use annulus_store::hidden_keys::{retained_for_backup, transfer_due_at_ms};
+use annulus_store::old::is_unfinished_transfer;
 use dynamo::hlc::Hlc;
 use dynamo::object::Object;
-use dynamo::ring::DATA_LEVEL_4;
 use std::collections::BTreeMap;
-use std::sync::atomic::Ordering::Relaxed;
 
 /// Maximum number of obsolete version-vector entries that one request prunes from an object. An entry is *obsolete* once later writes
 /// have replaced all its values.
 const PRUNED_ENTRIES_MAX: usize = 256;
 /// Minimum interval between scans of a slot whose work is waiting for a rebalance to finish, in milliseconds.
 const MOVING_RESCAN_INTERVAL_MS: u64 = 10_000;
-/// Interval between scans of a slot that retains finished transfers for backups, in milliseconds.
-const RETAINED_RESCAN_INTERVAL_MS: u64 = 5_000;
 /// A due time that has always passed.
 const IMMEDIATELY: u64 = 0;
 
@@ -66,8 +61,6 @@ struct Findings {
     flushed_units: i64,
     /// Unused pages and expired hash fields.
     pages: Pages,
-    /// Finished transfers whose data is retained for backups.
-    retained: RetainedTransfers,
 }
 
 impl<'a> DueScanner<'a> {
@@ -135,7 +128,7 @@ impl<'a> DueScanner<'a> {
         while let Some(batch) = reader.next_batch(&mut self.budget).await? {
             batch.iter().try_for_each(|item| self.inspect(pass, item, &mut findings))?;
         }
-        let Findings { flushed_units, pages, retained } = findings;
+        let Findings { flushed_units, pages } = findings;
         if flushed_units > 0 {
             collector.tracked.insert(slot);
             collector.removals.flushed.insert(slot);
@@ -144,10 +137,6 @@ impl<'a> DueScanner<'a> {
         // these objects would delay other work by many passes.
         if flushed_units > 0 && self.flush_version_at_scan.insert(slot, flush_version) != Some(flush_version) {
             self.budget.refund(flushed_units);
-        }
-        // `moved_bytes` is the size of the pages of transferred collections, which counts as retained data.
-        for sweep in retained.sweeps(pages.moved_bytes, || collector.available_disk()) {
-            collector.queue_sweep(slot, sweep);
         }
         pages.queue_sweeps(collector, pass.installed, slot, &mut self.budget);
         Ok(())
@@ -167,8 +156,6 @@ impl<'a> DueScanner<'a> {
         if is_dead(&item.object, pass.now_ms) {
             return Ok(());
         }
-        // Add the object's size to the retained bytes, if it holds a transferred value.
-        findings.retained.count(item);
         self.inspect_live(pass, item, findings);
         findings.pages.add(replica, &pass.installed.view, item)
     }
@@ -184,25 +171,19 @@ impl<'a> DueScanner<'a> {
                 if is_moving(installed, slot) { now_ms + MOVING_RESCAN_INTERVAL_MS } else { IMMEDIATELY };
             collector.replica.summary.counters.schedule_scan(slot.into(), at_ms.max(earliest_ms));
         };
-        if object.obsolete_entries() > collector.obsolete_entries_max
-            && installed.view.ring().level >= DATA_LEVEL_4
-        {
+        if object.obsolete_entries() > collector.obsolete_entries_max {
             let delay_ms = if object.obsolete_entries() > PRUNED_ENTRIES_MAX { 0 } else { PRUNE_INTERVAL_MS };
             schedule_scan(now_ms + delay_ms);
             prune_request(installed, item).into_iter().for_each(|request| collector.removals.prune(request));
         }
-        if let Some(backup_number) = retained_for_backup(key) {
-            schedule_scan(now_ms + RETAINED_RESCAN_INTERVAL_MS);
-            let is_needed = backup_number >= collector.backups_ended_below.load(Relaxed);
-            findings.retained.add(item.owned_key(), is_needed);
-        } else if let Some(from_ms) = object.first_field_expiry_ms() {
+        if let Some(from_ms) = object.first_field_expiry_ms() {
             schedule_scan(from_ms);
             if from_ms <= *now_ms {
                 findings.pages.add_expired_fields(item);
             }
-        } else if let Some(from_ms) = transfer_due_at_ms(key, object) {
-            schedule_scan(from_ms);
-            if from_ms <= *now_ms && collector.queue_sweep(slot, Sweep::Transfer(item.owned_key())) {
+        } else if is_unfinished_transfer(key, object) {
+            schedule_scan(IMMEDIATELY);
+            if collector.queue_sweep(slot, Sweep::Transfer(item.owned_key())) {
                 self.budget.credit(scan_cost(item.bytes()));
             }
         }
@@ -226,12 +207,12 @@ impl<'a> DueScanner<'a> {
 
     /// Rescans slots for unused pages whose sweep failed or did not fit in the queue.
     async fn scan_unswept_slots(&mut self, installed: &InstalledRing, owned: &OwnedSlots) {
-        let Collector { unswept, collection_sweeps, .. } = self.collector;
+        let Collector { unswept, sweeps, .. } = self.collector;
         let is_ready = |slot: &u16| owned.contains(*slot) && !is_moving(installed, *slot);
         let mut slots: Vec<u16> = unswept.snapshot().into_iter().filter(is_ready).collect();
         self.pages_budget.start_pass(&mut slots);
         for slot in slots {
-            if self.pages_budget.is_spent() || collection_sweeps.is_half_full() {
+            if self.pages_budget.is_spent() || sweeps.is_half_full() {
                 break;
             }
             unswept.remove(slot);

@@ -176,7 +176,7 @@ impl Evictor {
 
     /// Reads and ranks the next sample.
     async fn sample(&self, installed: &InstalledRing, policy: Eviction, cursor: &mut Bytes) -> Sample {
-        let sample = Sample::read(&self.replica, installed, policy.order, cursor).await;
+        let sample = Sample::read(&self.replica, policy.order, cursor).await;
         let mut sample = sample
             .inspect_err(|error| tracing::warn!(%error, "cannot scan for keys to evict"))
             .unwrap_or_default();

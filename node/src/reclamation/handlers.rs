@@ -17,7 +17,6 @@ use annulus_replication::storage::EngineError;
 use annulus_replication::sync::ring_for_request;
 use bytes::Bytes;
 use dynamo::object::{Context, Object};
-use dynamo::ring::DATA_LEVEL_SHRINKING;
 use std::time::Duration;
 use tokio::sync::Semaphore;
 use tonic::Status;
@@ -249,9 +248,6 @@ async fn remove(installed: &InstalledRing, replica: &Replica, objects: &[DeadObj
 
 /// Executes `Shrink`. Returns the positions of the objects that this node has not shrunk, in ascending order.
 async fn shrink(installed: &InstalledRing, replica: &Replica, objects: &[DeadObject]) -> Result<Vec<u32>, Status> {
-    if installed.view.ring().level < DATA_LEVEL_SHRINKING {
-        return Err(Status::failed_precondition("the data level does not allow shrinking"));
-    }
     let mut refused = Vec::new();
     let mut commits = Vec::new();
     for (position, object) in (0u32..).zip(objects) {
@@ -276,11 +272,10 @@ async fn repeat_missed_shrinking(
     objects: &[DeadObject],
     refused: &[u32],
 ) -> Result<(), Status> {
-    let may_be_shrunk = installed.view.ring().level >= DATA_LEVEL_SHRINKING;
     for (position, &at) in (0u32..).zip(refused) {
         yield_periodically(position).await;
         let object = &objects[at as usize];
-        if may_be_shrunk && object.dead_from_ms > 0 {
+        if object.dead_from_ms > 0 {
             let storage_key = storage_key(installed.view.token(&object.key), &object.key);
             // The next attempt waits for the commit.
             let _ =

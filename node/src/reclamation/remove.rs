@@ -21,7 +21,6 @@ use annulus_replication::replica::{Digest, Follower, IndexEntry, Section};
 use annulus_replication::ring_state::InstalledRing;
 use annulus_replication::storage::EngineError;
 use bytes::Bytes;
-use dynamo::ring::DATA_LEVEL_SHRINKING;
 use dynamo::token::slot;
 use std::mem::take;
 use std::time::Duration;
@@ -59,10 +58,6 @@ struct Pass<'a> {
 impl Pass<'_> {
     fn is_blocked(&self, slot: u16) -> bool {
         self.failure.is_some() || is_moving(self.installed, slot)
-    }
-
-    fn may_shrink(&self) -> bool {
-        self.installed.view.ring().level >= DATA_LEVEL_SHRINKING
     }
 }
 
@@ -143,7 +138,7 @@ impl<'a> Remover<'a> {
             budget.charge(entries.len().div_ceil(ENTRIES_PER_UNIT) as i64).await;
             entries.retain(|entry| pass.owned.contains(entry.token.slot()));
             let (to_visit, blocked): (Vec<_>, Vec<_>) =
-                entries.into_iter().partition(|entry| self.needs_object(pass, entry));
+                entries.into_iter().partition(|entry| Self::needs_object(pass, entry));
             blocked.iter().for_each(|entry| self.postpone(pass, section, entry.position.at_ms, entry.key()));
             replica.data.prefetch_digests(to_visit.iter().map(|entry| entry.storage_key.clone())).await;
             for entry in to_visit {
@@ -153,14 +148,8 @@ impl<'a> Remover<'a> {
     }
 
     /// Whether an entry's object may be removed or shrunk, or is needed to decide whether the key counts as expired.
-    fn needs_object(&self, pass: &Pass<'_>, entry: &IndexEntry) -> bool {
-        let replica = &self.collector.replica;
-        let slot = entry.token.slot();
-        !pass.is_blocked(slot)
-            || entry.position.section == Section::Expiring
-                && (pass.may_shrink()
-                    || replica.flushes.may_have_flushed(slot)
-                    || replica.summary.index.is_stale())
+    fn needs_object(pass: &Pass<'_>, entry: &IndexEntry) -> bool {
+        !pass.is_blocked(entry.token.slot()) || entry.position.section == Section::Expiring
     }
 
     async fn visit(&mut self, pass: &mut Pass<'_>, entry: IndexEntry) -> Result<(), EngineError> {
@@ -184,7 +173,7 @@ impl<'a> Remover<'a> {
         let is_ready = match pass.is_blocked(slot) {
             // The key's `expired` event has not been published yet.
             _ if is_expiring && announced_expiries.is_new(Expiry { at_ms, token }, pass.now_ms) => false,
-            true => is_expiring && pass.may_shrink() && stats.is_shrinkable,
+            true => is_expiring && stats.is_shrinkable,
             false => is_removable(replica, stats, pass.now_ms),
         };
         if is_ready {
@@ -257,7 +246,7 @@ impl<'a> Remover<'a> {
         let mut is_done = self.remove(pass, &objects, may_wait).await;
         let may_shrink = |at: &usize| !is_done[*at] && sources[*at].0 == Source::Index(Section::Expiring);
         let to_shrink: Vec<usize> = (0..objects.len()).filter(may_shrink).collect();
-        if pass.may_shrink() && !to_shrink.is_empty() {
+        if !to_shrink.is_empty() {
             let expired: Vec<DeadObject> = to_shrink.iter().map(|&at| objects[at].clone()).collect();
             let is_shrunk = self.collector.shrink_expired(pass.installed, &expired).await;
             to_shrink.into_iter().zip(is_shrunk).for_each(|(at, is_shrunk)| is_done[at] = is_shrunk);

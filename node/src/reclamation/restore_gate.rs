@@ -10,7 +10,6 @@ use annulus_redis::dataset::{
 };
 use annulus_redis::store::KeyValue;
 use annulus_replication::peers::Peers;
-use dynamo::ring::DATA_LEVEL_ARCHIVE;
 use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
@@ -25,7 +24,7 @@ pub(super) struct RestoreGate(Mutex<Option<(bool, Instant)>>);
 impl RestoreGate {
     /// Waits while an archive is being restored. Returns `false` if a restore into this hash slot cannot be ruled out.
     pub(super) async fn admit(&self, store: &dyn KeyValue, peers: &Peers, slot: u16) -> bool {
-        let Some(view) = store.ring().filter(|view| view.ring().level >= DATA_LEVEL_ARCHIVE) else { return true };
+        let Some(view) = store.ring() else { return true };
         let is_restoring = || async {
             let marker = metadata(store, RESTORE_MARKER).await.ok()?;
             let marker = marker.filter(|marker| is_restoring_archive(marker, &view.ring().cluster.to_string()));

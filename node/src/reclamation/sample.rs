@@ -18,7 +18,7 @@ use annulus_replication::storage::{EngineError, Keyspace, ScanRange};
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
 use dynamo::preference::MemberIndex;
-use dynamo::ring::{DATA_LEVEL_SHRINKING, EvictionOrder};
+use dynamo::ring::EvictionOrder;
 use dynamo::token::Token;
 use futures::future::join_all;
 use std::collections::BTreeMap;
@@ -81,15 +81,9 @@ impl Candidate {
 
 impl Sample {
     /// Scans from the cursor until the sample is complete, or all data has been read once.
-    pub async fn read(
-        replica: &Replica,
-        installed: &InstalledRing,
-        order: EvictionOrder,
-        cursor: &mut Bytes,
-    ) -> Result<Self, EngineError> {
+    pub async fn read(replica: &Replica, order: EvictionOrder, cursor: &mut Bytes) -> Result<Self, EngineError> {
         let start = cursor.clone();
         let now_ms = replica.clock.now_ms();
-        let level = installed.view.ring().level;
         let mut sample = Self::default();
         let mut read_bytes = 0;
         let mut has_wrapped = false;
@@ -118,7 +112,7 @@ impl Sample {
                 read_bytes += item.bytes() as u64;
                 // Skip keys that a FLUSHDB has already deleted.
                 if !replica.flushes.is_flushed(&item.key, &item.object) {
-                    sample.add(replica, order, &item, now_ms, level);
+                    sample.add(replica, order, &item, now_ms);
                 }
                 *cursor = key;
             }
@@ -132,7 +126,7 @@ impl Sample {
         }
     }
 
-    fn add(&mut self, replica: &Replica, order: EvictionOrder, item: &ScannedObject, now_ms: u64, level: u32) {
+    fn add(&mut self, replica: &Replica, order: EvictionOrder, item: &ScannedObject, now_ms: u64) {
         let Some(visible) = item.object.visible(now_ms) else {
             // Count the tombstone for the mean size, unless it still has a value that has lost a race with the
             // deletion. Such objects are rare, and would distort the mean.
@@ -159,11 +153,10 @@ impl Sample {
             EvictionOrder::AllkeysLru => item.object.max_timestamp(),
         };
         let Some(rank) = rank.filter(|_| Database::of_key(&item.key).is_client_database()) else { return };
-        let method =
-            match level >= DATA_LEVEL_SHRINKING && item.object.is_plain() && !item.object.is_transactional() {
-                true => Method::Shrink { key: item.owned_key(), hash: item.hash() },
-                false => Method::Transaction(Version::of(item.owned_key(), &item.object, now_ms)),
-            };
+        let method = match item.object.is_plain() && !item.object.is_transactional() {
+            true => Method::Shrink { key: item.owned_key(), hash: item.hash() },
+            false => Method::Transaction(Version::of(item.owned_key(), &item.object, now_ms)),
+        };
         let first_page = |collection_id| PageKey { slot: item.token.slot(), collection_id, number: 0 };
         let first_page = referenced_collections(&item.object).next().map(first_page);
         self.candidates.push(Candidate {

@@ -1,50 +1,45 @@
 //! Runs *sweeps*: the garbage collection work that needs transactions. The `Collector` finds this work by scanning hash slots.
 //!
-//! Collection sweeps delete expired hash fields and unused *pages*, the separately stored parts of a large collection. Transfer
-//! sweeps clean up after *transfers*, which move a value to another hash slot, as for `RENAME`.
+//! Sweeps delete expired hash fields and unused *pages*, the separately stored parts of a large collection. They also finish the
+//! [transfers](annulus_store::old) of early data levels.
 //!
 //! A sweep needs a quorum of its slot's replicas. Sweeps run concurrently, to keep up with the clients that create the garbage.
 
 use super::collector::Collector;
 use super::restore_gate::RestoreGate;
-use super::sweep_queue::{STEP_BYTES_MAX, STEP_PAGES_MAX, Sweep, SweepQueue};
+use super::sweep_queue::{STEP_BYTES_MAX, STEP_PAGES_MAX, Sweep};
 use annulus_redis::store::{Consistency, KeyValue};
 use annulus_redis::{
-    BackupRegistry, CrossSlotExecutor, expire_program, expiry_events, has_more_expired_fields, sweep_program,
+    expire_program, expiry_events, finish_transfer_program, has_more_expired_fields, rescued_key, sweep_program,
 };
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use std::error::Error;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-/// Maximum number of concurrent collection sweeps.
-const COLLECTIONS_IN_FLIGHT_MAX: usize = 64;
-/// Maximum number of concurrent transfer sweeps. It is low, because each may hold a whole collection in memory.
-const TRANSFERS_IN_FLIGHT_MAX: usize = 4;
-/// Delay after a failed collection sweep, so that a full disk or a lost quorum does not cause a flood of retries.
+/// Maximum number of concurrent sweeps.
+const IN_FLIGHT_MAX: usize = 64;
+/// The assumed size of what a transfer reads.
+const TRANSFER_READ_BYTES: usize = 1 << 20;
+/// Delay after a failed sweep, so that a full disk or a lost quorum does not cause a flood of retries.
 const FAILURE_BACKOFF: Duration = Duration::from_secs(1);
 
 /// Runs the collector's sweeps until `shutdown` is cancelled, and then waits for the transactions that it has started.
 pub async fn run_sweeps(store: Arc<dyn KeyValue>, collector: Arc<Collector>, shutdown: CancellationToken) {
     let _on_stop = collector.rescan_on_drop();
     let sweeper = Sweeper {
-        across_slots: CrossSlotExecutor::new(store.clone()),
         store,
         collector: collector.clone(),
         read_budget: Semaphore::new(STEP_BYTES_MAX),
         restore_gate: RestoreGate::default(),
         shutdown,
     };
-    tokio::join!(
-        sweeper.run_all(&collector.collection_sweeps, COLLECTIONS_IN_FLIGHT_MAX),
-        sweeper.run_all(&collector.transfer_sweeps, TRANSFERS_IN_FLIGHT_MAX)
-    );
+    sweeper.run_all().await;
 }
 
 type SweepError = Box<dyn Error + Send + Sync>;
@@ -60,16 +55,16 @@ enum FollowUp {
 
 struct Sweeper {
     store: Arc<dyn KeyValue>,
-    across_slots: Arc<CrossSlotExecutor>,
     collector: Arc<Collector>,
-    /// Bounds the bytes that concurrent collection sweeps read.
+    /// Bounds the bytes that concurrent sweeps read.
     read_budget: Semaphore,
     restore_gate: RestoreGate,
     shutdown: CancellationToken,
 }
 
 impl Sweeper {
-    async fn run_all(&self, queue: &SweepQueue, in_flight_max: usize) {
+    async fn run_all(&self) {
+        let queue = &self.collector.sweeps;
         queue.forget_running();
         let mut running = FuturesUnordered::new();
         loop {
@@ -77,19 +72,19 @@ impl Sweeper {
                 biased;
                 () = self.shutdown.cancelled() => break,
                 Some(()) = running.next() => {}
-                (slot, sweep) = queue.next(), if running.len() < in_flight_max => running.push(self.run(queue, slot, sweep)),
+                (slot, sweep) = queue.next(), if running.len() < IN_FLIGHT_MAX => running.push(self.run(slot, sweep)),
             }
         }
         while running.next().await.is_some() {}
     }
 
-    async fn run(&self, queue: &SweepQueue, slot: u16, sweep: Sweep) {
+    async fn run(&self, slot: u16, sweep: Sweep) {
         let follow_up =
             self.execute(&sweep).await.inspect_err(|error| tracing::debug!(%error, slot, "sweep failed"));
-        if follow_up.is_err() && !sweep.is_for_transfer() {
+        if follow_up.is_err() {
             self.sleep(FAILURE_BACKOFF).await;
         }
-        queue.finish(slot, &sweep);
+        self.collector.sweeps.finish(&sweep);
         match follow_up {
             Ok(FollowUp::Nothing) => {}
             Ok(FollowUp::Repeat) => _ = self.collector.queue_sweep(slot, sweep),
@@ -133,14 +128,15 @@ impl Sweeper {
                     return Ok(FollowUp::Repeat);
                 }
             }
-            // Finish a transfer that was interrupted, for example by a node failure.
-            Sweep::Transfer(record) => self.across_slots.complete_transfer(record).await?,
-            // Delete finished transfers that were kept for backups, once those backups have ended.
-            Sweep::RetainedTransfers(records) => self.across_slots.delete_retained(records).await?,
-            // Find a backup number below which all backups have ended. If the disk lacks space, end all backups first.
-            Sweep::Backups { has_space } => {
-                let number = BackupRegistry::expire_and_get_lowest_number(&*self.store, *has_space).await?;
-                self.collector.backups_ended_below.store(number, Relaxed);
+            Sweep::Transfer(intent) => {
+                let program = finish_transfer_program(intent.clone());
+                let reply = self.transact(vec![intent.clone()], program, TRANSFER_READ_BYTES).await?;
+                if let Some(name) = rescued_key(reply)? {
+                    tracing::warn!(
+                        ?name,
+                        "the source of an interrupted move cannot take its value back; it has this new name"
+                    );
+                }
             }
         }
         Ok(FollowUp::Nothing)

@@ -1,9 +1,6 @@
 //! The kinds of [sweeps](super::sweep), and the queue in which they wait. A *sweep* is garbage collection that needs transactions.
 //!
 //! A large collection is stored as pages. Page zero holds the name of the collection's key.
-//!
-//! Below data level 5, commands such as RENAME move a value between hash slots in several steps. A hidden *record* tracks each such
-//! *transfer*. If backups were running during a transfer, its record and a copy of the value are *retained* until those backups end.
 
 use annulus_redis::collections::PageKey;
 use annulus_redis::store::READ_SET_BYTES_MAX;
@@ -32,13 +29,8 @@ pub(crate) enum Sweep {
     Unused { list: Bytes, pages: usize, read_bytes: usize },
     /// Delete expired fields of a hash.
     Fields { key: Bytes, read_bytes: usize },
-    /// Finish an interrupted transfer, given the key of its record.
+    /// Finish a [transfer](annulus_store::old), given the key of its intent.
     Transfer(Bytes),
-    /// Delete what finished transfers have retained, now that their backups have ended. Contains the keys of their records.
-    RetainedTransfers(Vec<Bytes>),
-    /// Determine which backups have ended. `has_space` is whether there is room to retain more data. If there is not, the sweep
-    /// expires all running backups, so that nothing is retained for them any more.
-    Backups { has_space: bool },
 }
 
 /// The pages of an orphaned collection: its key has been deleted or overwritten.
@@ -61,26 +53,15 @@ pub(crate) struct Orphans {
 enum SweepId {
     Pages(PageKey),
     Key(Bytes),
-    /// Contains the hash slot.
-    RetainedTransfers(u16),
-    Backups {
-        has_space: bool,
-    },
 }
 
 impl Sweep {
-    pub(super) fn is_for_transfer(&self) -> bool {
-        matches!(self, Self::Transfer(_) | Self::RetainedTransfers(_) | Self::Backups { .. })
-    }
-
-    fn id(&self, slot: u16) -> SweepId {
+    fn id(&self) -> SweepId {
         match self {
             Self::Pages(orphans) => SweepId::Pages(orphans.first),
             Self::Unused { list: key, .. } | Self::Fields { key, .. } | Self::Transfer(key) => {
                 SweepId::Key(key.clone())
             }
-            Self::RetainedTransfers(_) => SweepId::RetainedTransfers(slot),
-            Self::Backups { has_space } => SweepId::Backups { has_space: *has_space },
         }
     }
 
@@ -90,10 +71,6 @@ impl Sweep {
                 key.as_ref().map_or(0, Bytes::len) + size_of_val(&pages[..])
             }
             Self::Unused { list: key, .. } | Self::Fields { key, .. } | Self::Transfer(key) => key.len(),
-            Self::RetainedTransfers(records) => {
-                records.iter().map(|record| record.len() + size_of::<Bytes>()).sum()
-            }
-            Self::Backups { .. } => 0,
         };
         QUEUED_OVERHEAD_BYTES + bytes
     }
@@ -145,7 +122,7 @@ impl SweepQueue {
     /// Queues a sweep, and returns whether it is new. If the queue is full, it returns the sweep as the error.
     pub(super) fn push(&self, slot: u16, sweep: Sweep) -> Result<bool, Sweep> {
         let mut state = self.state.lock();
-        let id = sweep.id(slot);
+        let id = sweep.id();
         if state.pending.contains(&id) {
             return Ok(false);
         }
@@ -177,13 +154,13 @@ impl SweepQueue {
     /// Forgets the sweeps that were running when their task failed, so that they can be queued again.
     pub(super) fn forget_running(&self) {
         let state = &mut *self.state.lock();
-        state.pending = state.sweeps.iter().map(|(slot, sweep)| sweep.id(*slot)).collect();
+        state.pending = state.sweeps.iter().map(|(_, sweep)| sweep.id()).collect();
         state.bytes = state.sweeps.iter().map(|(_, sweep)| sweep.queued_bytes()).sum();
     }
 
-    pub(super) fn finish(&self, slot: u16, sweep: &Sweep) {
+    pub(super) fn finish(&self, sweep: &Sweep) {
         let mut state = self.state.lock();
-        state.pending.remove(&sweep.id(slot));
+        state.pending.remove(&sweep.id());
         state.bytes -= sweep.queued_bytes();
     }
 }
@@ -223,9 +200,9 @@ mod tests {
         let queue = SweepQueue::default();
         let push = |collection_id| queue.push(SLOT, Sweep::Pages(orphans(collection_id, 3, 4096))).ok();
         assert_eq!([push(0), push(0)], [Some(true), Some(false)]);
-        let (slot, running) = queue.next().await;
+        let (_, running) = queue.next().await;
         assert_eq!(push(0), Some(false));
-        queue.finish(slot, &running);
+        queue.finish(&running);
         let accepted = (0..).take_while(|&collection_id| push(collection_id) == Some(true)).count();
         assert_eq!(accepted, QUEUE_BYTES_MAX.div_ceil(running.queued_bytes()));
     }

@@ -2,10 +2,9 @@
 //! *owner* of the key's queue. The owner also leads the key's transactions, so it is the first to know when items are added or
 //! removed.
 //!
-//! Clients also queue here for a *slot lock*: an advisory lock on a hash slot. A client is identified by its number and by its node's
-//! incarnation.
+//! A client is identified by its number and by its node's incarnation.
 //!
-//! The `condition` of an `AwaitedKey` encodes what the client waits for: any element, certain stream entries, or the slot lock.
+//! The `condition` of an `AwaitedKey` encodes what the client waits for: any element, or certain stream entries.
 
 use crate::parts::NodeParts;
 use annulus_proto::uuid_bytes;
@@ -63,17 +62,13 @@ impl WaitQueues {
             // `next_due` waits until some queues may have a client to wake.
             for awaited in replica.observers.wait_queues.next_due(|| replica.clock.now_ms()).await {
                 let now_ms = replica.clock.now_ms();
+                replica.data.prefetch([&awaited.key]).await;
+                let Ok(local) = replica.data.local_copy(&awaited.key) else { continue };
+                let Ok(object) = Object::decode(local.item.object) else { continue };
+                let object = replica.flushes.without_flushed(&awaited.key, object);
+                let available = available_items(&object, &awaited.condition, now_ms);
                 // `version` changes with the key's value, so that clients are not woken again for a value that they could not use.
-                let (available, version) = if awaited.is_slot_lock() {
-                    // Only one client at a time can hold the lock of a hash slot.
-                    (usize::from(!replica.observers.wait_queues.is_slot_lock_held(&awaited, now_ms)), now_ms)
-                } else {
-                    replica.data.prefetch([&awaited.key]).await;
-                    let Ok(local) = replica.data.local_copy(&awaited.key) else { continue };
-                    let Ok(object) = Object::decode(local.item.object) else { continue };
-                    let object = replica.flushes.without_flushed(&awaited.key, object);
-                    (available_items(&object, &awaited.condition, now_ms), local.hash)
-                };
+                let version = local.hash;
                 for (node, number) in
                     replica.observers.wait_queues.select_to_wake(&awaited, available, version, now_ms)
                 {
@@ -153,7 +148,7 @@ impl WaitQueues {
     /// Forwards a queue update to the replica that leads the slot in place of this node, if there is one. Returns whether it was
     /// forwarded.
     fn forward_if_disk_full(&self, awaited: &AwaitedKey, wait: &Wait) -> bool {
-        let installed = self.ring.load().filter(|_| !awaited.is_slot_lock());
+        let installed = self.ring.load();
         let next =
             installed.and_then(|installed| leader_while_disk_full(&self.quorum, &installed, slot(&awaited.key)));
         let next = next.and_then(|next| self.peers.by_index(next)).filter(|next| next.has_connected());

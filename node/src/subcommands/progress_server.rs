@@ -1,7 +1,7 @@
 //! Serves the progress of a backup or restore at `/progress`.
 //!
 //! `/progress?stallSeconds=N` is a liveness probe: its status is 503 once the counters have not changed for N seconds. The kubelet
-//! can then end a stalled pod that the operator cannot reach. Earlier releases ignore the parameter.
+//! can then end a stalled pod that the operator cannot reach.
 
 use annulus_backup::Progress;
 use annulus_node::server::http::serve_routes;

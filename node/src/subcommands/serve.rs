@@ -99,9 +99,9 @@ pub struct Arguments {
     /// Grant all permissions to unauthenticated clients, even with an ACL file.
     #[arg(long, env = "ANNULUS_LOGIN_OPTIONAL")]
     login_optional: bool,
-    /// How transactions over several hash slots execute. Default: `atomic` if the ring was created at data level 5, otherwise `batch`.
-    #[arg(long, env = "ANNULUS_CROSS_SLOT_TRANSACTIONS", value_enum)]
-    cross_slot_transactions: Option<CrossSlotTransactions>,
+    /// How transactions over several hash slots execute.
+    #[arg(long, env = "ANNULUS_CROSS_SLOT_TRANSACTIONS", value_enum, default_value_t)]
+    cross_slot_transactions: CrossSlotTransactions,
     /// Which of a connection's writes take effect in order. Default: `connection` if cross-slot transactions are `atomic`, otherwise `key`.
     #[arg(long, env = "ANNULUS_PIPELINE_ORDER", value_enum)]
     pipeline_order: Option<PipelineOrder>,
@@ -130,12 +130,6 @@ pub struct Arguments {
     /// Exit when standard input is closed, so that the node does not outlive its supervisor.
     #[arg(long = "end-with-stdin", hide = true)]
     exit_with_stdin: bool,
-    /// Has no effect. Accepted for compatibility with earlier releases.
-    #[arg(long, env = "ANNULUS_FLUSH_ALLOWED", hide = true)]
-    flush_allowed: bool,
-    /// Has no effect. Accepted for compatibility with earlier releases.
-    #[arg(long, env = "ANNULUS_TRANSFER_BYTES_PER_SECOND", hide = true)]
-    transfer_bytes_per_second: Option<u64>,
 }
 
 /// Runs the node until SIGTERM or SIGINT. `files_max` is the process's limit of open files.
@@ -149,7 +143,6 @@ pub async fn run(arguments: Arguments, files_max: usize) -> anyhow::Result<()> {
     tracing::info!(mebibytes = memory_bytes >> 20, "memory budget");
     let files = FileBudgets::new(files_max)?;
     let limits = build_limits(&arguments, &memory, &files);
-    warn_about_obsolete_flags(&arguments);
     let tls = load_credentials(&arguments)?;
     if let Some(path) = &arguments.acl_file {
         annulus_redis::check_acl_file(path).context("reading the ACL file")?;
@@ -183,22 +176,6 @@ pub async fn run(arguments: Arguments, files_max: usize) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Logs the replacement for each obsolete flag that is set. These flags are still accepted, so that existing deployments keep
-/// working.
-fn warn_about_obsolete_flags(arguments: &Arguments) {
-    if arguments.flush_allowed {
-        tracing::warn!(
-            "--flush-allowed has no effect: FLUSHALL is controlled by user ACLs; deny it with `-flushall` in the ACL file"
-        );
-    }
-    if arguments.transfer_bytes_per_second.is_some() {
-        tracing::warn!(
-            "--transfer-bytes-per-second has no effect: the ring carries this limit; set spec.rebalance.maxBytesPerSecond \
-             of the cluster, or `annulus-node dev --max-bytes-per-second`"
-        );
-    }
-}
-
 /// Reads the node's credentials. Without credentials, the peer port must be on loopback, or `--insecure` must be set.
 fn load_credentials(arguments: &Arguments) -> anyhow::Result<Option<Arc<Tls>>> {
     let address = arguments.peer;
@@ -227,9 +204,9 @@ fn read_ring(path: &Path) -> Option<SignedRing> {
     Some(SignedRing { document, signature })
 }
 
-/// Opens the data directory. If the data is corrupt or belongs to another cluster, the node waits in *quarantine mode*: it serves no
-/// clients, and only reports the reason to the operator and to probes. The operator can end the quarantine by sending a ring that
-/// *adopts* another cluster's data, which makes the data belong to this cluster.
+/// Opens the data directory. If the data is corrupt, belongs to another cluster or has a ring of an earlier data level, the node waits
+/// in *quarantine mode*: it serves no clients, and only reports the reason to the operator and to probes. In the last two cases,
+/// the operator can end the quarantine by sending a ring.
 ///
 /// Returns `None` if the node is shut down in quarantine mode.
 async fn open_usable_volume(
@@ -245,7 +222,7 @@ async fn open_usable_volume(
             Volume::Usable(directory, engine) => return Ok(Some((directory, engine))),
             Volume::Unusable(unusable) => unusable,
         };
-        // Quarantine mode is unnecessary if the ring file already has a ring that adopts the data.
+        // Quarantine mode is unnecessary if the ring file already has a suitable ring.
         let initial_ring = arguments.ring_file.as_deref().and_then(read_ring);
         let initial_ring =
             initial_ring.filter(|ring| quarantine::validate_ring(cluster, &unusable.report, tls, ring).is_ok());
@@ -261,7 +238,7 @@ async fn open_usable_volume(
                 ring
             }
         };
-        unusable.adopt(cluster, &ring).context("adopting the data of another cluster")?;
+        unusable.accept(cluster, &ring).context("storing the ring")?;
     }
 }
 

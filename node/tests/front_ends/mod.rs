@@ -9,6 +9,9 @@ mod http;
 #[path = "../../../crates/redis/tests/resp/memory.rs"]
 #[allow(dead_code, reason = "some of its helpers are used only by the `redis` crate's tests")]
 pub(crate) mod memory;
+#[path = "../../../crates/redis/tests/resp/old_formats.rs"]
+#[allow(dead_code, reason = "some of its helpers are used only by the `redis` crate's tests")]
+pub(crate) mod old_formats;
 #[path = "../../../crates/redis/tests/resp/server.rs"]
 #[allow(dead_code, reason = "some of its helpers are used only by the `redis` crate's tests")]
 pub(crate) mod server;

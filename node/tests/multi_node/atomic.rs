@@ -14,7 +14,7 @@ use bytes::Bytes;
 use dynamo::hlc::Hlc;
 use dynamo::object::{Actor, Object, Payload, Value};
 use dynamo::preference::MemberIndex;
-use dynamo::ring::{DATA_LEVEL_RECEIPTS, PendingReplicas, Phase, Ring, RingView};
+use dynamo::ring::{PendingReplicas, Phase, RingView};
 use dynamo::token::slot;
 use dynamo::transaction::{BallotNumber, BatchId, CommitCondition, Item, Items, Proposal, Record};
 use futures::StreamExt;
@@ -63,25 +63,11 @@ async fn read_counters(ring: &VirtualRing, node: usize, keys: &[String]) -> Vec<
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_that_is_cut_off_at_any_step_leaves_all_writes_or_none() {
-    let (committed, aborted) = cut_off_leaders_at_each_step(DATA_LEVEL_RECEIPTS - 1).await;
-    assert!(committed > 0 && aborted > 0, "the steps do not span the commit");
-}
-
-#[tokio::test(start_paused = true)]
 async fn a_transaction_commits_once_if_a_leader_is_cut_off_at_any_step() {
-    assert_eq!(cut_off_leaders_at_each_step(DATA_LEVEL_RECEIPTS).await, (0, 0));
-}
-
-/// Returns how many of the transactions that ended in `UNCERTAIN` have committed, and how many have aborted.
-async fn cut_off_leaders_at_each_step(level: u32) -> (u32, u32) {
     const LATENCY_MS: u64 = 10;
-    let mut ring = VirtualRing::with_size(NODES, PARTITIONS);
-    ring.view = RingView::new(Ring { level, created_at_level: Some(level), ..ring.view.ring().clone() }).unwrap();
-    ring.start().await;
+    let ring = start_ring().await;
     let keys = vec![key_led_by(&ring, 0), key_led_by(&ring, 1)];
     ring.network.latency_ms.store(LATENCY_MS, Relaxed);
-    let (mut unknown_and_committed, mut unknown_and_aborted) = (0, 0);
     for (victim, steps) in (0..2).flat_map(|victim| (1..15).map(move |steps| (victim, steps))) {
         let before = increment_all(ring.client(4).await, keys.clone()).await.unwrap()[0];
         let transaction = tokio::spawn(increment_all(ring.client(4).await, keys.clone()));
@@ -93,12 +79,7 @@ async fn cut_off_leaders_at_each_step(level: u32) -> (u32, u32) {
         sleep(Duration::from_secs(6)).await;
         let after = read_counters(&ring, 3, &keys).await;
         assert_eq!(after[0], after[1], "node {victim} after {steps} steps: {reply:?}");
-        match (reply, after[0] - before) {
-            (Ok(replies), 1) => assert_eq!(replies, after),
-            (Err(error), 1) if error.code() == Some("UNCERTAIN") => unknown_and_committed += 1,
-            (Err(error), 0) if error.code() == Some("UNCERTAIN") => unknown_and_aborted += 1,
-            other => panic!("node {victim} after {steps} steps: {other:?}"),
-        }
+        assert_eq!((reply, after[0]), (Ok(after.clone()), before + 1), "node {victim} after {steps} steps");
         ring.isolated.send_replace(None);
         sleep(Duration::from_secs(2)).await;
         assert_eq!(
@@ -107,7 +88,6 @@ async fn cut_off_leaders_at_each_step(level: u32) -> (u32, u32) {
             "node {victim} reads other values after it reconnects; it was cut off after {steps} steps"
         );
     }
-    (unknown_and_committed, unknown_and_aborted)
 }
 
 #[tokio::test(start_paused = true)]

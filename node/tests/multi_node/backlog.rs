@@ -6,12 +6,12 @@
 
 use super::cluster::{with_payload, with_value};
 use super::virtual_time::{START_MS, VirtualRing};
+use crate::front_ends::old_formats::{Transfer, written};
 use annulus_redis::collections::PageKey;
-use annulus_replication::storage::{Engine, Keyspace, ScanRange};
-use dynamo::object::{Object, Payload};
-use dynamo::ring::{DATA_LEVEL_4, Ring, RingView};
-use futures::future::join_all;
-use futures::{FutureExt, StreamExt};
+use annulus_replication::storage::{Engine, Keyspace, Mutation, ScanRange};
+use dynamo::hlc::Hlc;
+use dynamo::object::{Kind, Object, Payload, packed};
+use futures::StreamExt;
 use redis::aio::{MultiplexedConnection, PubSub};
 use redis::{AsyncCommands, cmd, pipe};
 use std::time::Duration;
@@ -192,39 +192,29 @@ async fn keys_expire_while_a_node_is_down_and_tombstones_pile_up() {
     ring.stop().await;
 }
 
+/// Below data level 5, an `LMOVE` across hash slots took several steps.
 #[tokio::test(start_paused = true)]
 async fn interrupted_lmoves_are_finished_while_a_node_is_down_and_flushed_keys_pile_up() {
     const JOBS: usize = 100;
     let mut ring = VirtualRing::new();
-    // Below data level 5, an `LMOVE` across hash slots takes several steps, which the collector finishes if they are interrupted.
-    // At level 5 it is a single transaction.
-    ring.view = RingView::new(Ring { level: DATA_LEVEL_4, ..ring.view.ring().clone() }).unwrap();
     ring.preload(
         names("planted", BACKLOG),
         &with_value(&Object::default(), PRELOAD_WRITER, PRELOAD_TIME_MS, b"value"),
     );
-    ring.start().await;
-    let (mut client, queues, taken) = (ring.client(0).await, names("queue", JOBS), names("taken", JOBS));
-    let workers = join_all((0..JOBS).map(|_| ring.client(2))).await;
-    cmd("FLUSHALL").exec_async(&mut client).await.unwrap();
-    let mut pushes = pipe();
-    queues.iter().for_each(|queue| _ = pushes.rpush(queue, "job").ignore());
-    pushes.exec_async(&mut client).await.unwrap();
-    // Stagger the commands, so that each step of an `LMOVE` is in progress for some of them when node 2 is cut off.
-    for (job, mut worker) in workers.into_iter().enumerate() {
-        let lmove = cmd("LMOVE").arg(&queues[job]).arg(&taken[job]).arg(&["LEFT", "LEFT"]).clone();
-        tokio::spawn(async move { lmove.exec_async(&mut worker).map(drop).await });
-        if job % 5 == 4 {
-            sleep(Duration::from_millis(1)).await;
-        }
+    // The nodes have stored a flush of database 0.
+    let value = Hlc::from_wall(PRELOAD_TIME_MS + 1).0.to_be_bytes().to_vec().into();
+    let flush = [Mutation::Put { space: Keyspace::Meta, key: "flushed".into(), value }];
+    ring.engines.iter().for_each(|engine| engine.commit(&flush).unwrap());
+    let queues = names("queue", JOBS);
+    for (queue, id) in queues.iter().zip(1..) {
+        let transfer = Transfer::new(id, 0, &format!("LMOVE {queue} taken LEFT LEFT"));
+        ring.preload([transfer.intent_key()], &transfer.intent(START_MS));
+        ring.preload([transfer.content_key()], &written(packed(Kind::List, b"\0\0\0\x03job"), START_MS, None));
     }
     ring.isolated.send_replace(Some(2));
-    // A list exists only while it holds its job, so a job that has left its queue but has not arrived is not counted.
-    let mut count_jobs = async || client.exists::<_, usize>([&queues[..], &taken[..]].concat()).await.unwrap();
-    sleep(5 * SECOND).await;
-    assert!(count_jobs().await < JOBS, "no move was interrupted");
-    sleep(8 * SECOND).await;
-    assert_eq!(count_jobs().await, JOBS);
+    ring.start().await;
+    sleep(13 * SECOND).await;
+    assert_eq!(ring.client(0).await.exists(&queues).await, Ok(JOBS));
     ring.isolated.send_replace(None);
     ring.stop().await;
 }

@@ -1,11 +1,9 @@
-//! Clients of all nodes run concurrent scripts on the same hash slots, and no script may fail. At data level 5 (`DATA_LEVEL_ATOMIC`),
-//! a script locks its slots. Below that level, it retries after a conflict, and advisory locks prevent starvation.
+//! Clients of all nodes run concurrent scripts on the same hash slots, and no script may fail. A script locks its slots.
 
 use super::cluster::Cluster;
-use super::linearizable::start_cluster_at_level;
+use super::linearizable::start_cluster_with;
 use crate::front_ends::server::open_connection;
 use annulus_node::config::Limits;
-use dynamo::ring::{DATA_LEVEL_4, DATA_LEVEL_ATOMIC};
 use redis::aio::MultiplexedConnection;
 use redis::{FromRedisValue, RedisError, cmd, pipe};
 use std::collections::BTreeMap;
@@ -69,13 +67,7 @@ async fn work(client: &mut MultiplexedConnection, client_id: usize) -> Result<()
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_scripts_on_the_same_slots_all_commit() {
-    for level in [DATA_LEVEL_4, DATA_LEVEL_ATOMIC] {
-        run_queue(start_cluster_at_level(Limits { disk_reserve_bytes: 0, ..Limits::default() }, level).await)
-            .await;
-    }
-}
-
-async fn run_queue(mut cluster: Cluster) {
+    let mut cluster = start_cluster_with(Limits { disk_reserve_bytes: 0, ..Limits::default() }).await;
     let (started, mut workers) = (Instant::now(), Vec::new());
     for number in 0..CLIENTS {
         let mut client = connect(&cluster, number % NODES).await;

@@ -7,7 +7,7 @@ use crate::front_ends::server::open_connection;
 use annulus_node::config::Limits;
 use annulus_replication::storage::{DiskSpace, Engine, Keyspace, ScanRange};
 use dynamo::object::{Object, Payload};
-use dynamo::ring::{DATA_LEVEL_5, DATA_LEVEL_MAX, Eviction, EvictionOrder, Policy, Quorums, Ring, RingView};
+use dynamo::ring::{Eviction, EvictionOrder, Policy, Quorums, Ring, RingView};
 use futures::StreamExt;
 use redis::aio::MultiplexedConnection;
 use std::ops::Range;
@@ -22,17 +22,13 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Starts a cluster in which every node stores all keys, and connects to node 0.
 async fn start_cache(order: EvictionOrder) -> (Cluster, MultiplexedConnection) {
-    start_cache_at_level(order, DATA_LEVEL_MAX).await
-}
-
-async fn start_cache_at_level(order: EvictionOrder, level: u32) -> (Cluster, MultiplexedConnection) {
     let mut cluster = Cluster::new(NODES, PARTITIONS);
     let eviction =
         Eviction { order, threshold_percent: 10, volume_bytes: Some((CAPACITY * VALUE_BYTES * 10) as u64) };
     let policy = Policy { eviction: Some(eviction), ..Policy::default() };
     // A read must reach the key's first replica to count for LRU, which it does with the default quorums.
     let quorums = if order.is_lru() { Quorums::default() } else { cluster.view.ring().quorums };
-    cluster.view = RingView::new(Ring { policy, level, quorums, ..cluster.view.ring().clone() }).unwrap();
+    cluster.view = RingView::new(Ring { policy, quorums, ..cluster.view.ring().clone() }).unwrap();
     let limits = Limits { disk_reserve_bytes: 0, gc_interval: Duration::from_millis(200), ..Limits::default() };
     for node in 0..NODES {
         cluster.start(node, limits.clone()).await;
@@ -61,21 +57,21 @@ async fn count_existing(client: &mut MultiplexedConnection, numbers: Range<usize
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_least_recently_modified_keys_are_evicted_and_reported() {
-    assert_evicted_and_reported(DATA_LEVEL_MAX).await;
+    assert_evicted_and_reported("").await;
 }
 
-/// Below data level 6, every eviction is a transaction.
+/// `SET … NX` is a transaction, so the eviction of its key must be one too.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn keys_are_evicted_and_reported_at_data_level_5() {
-    assert_evicted_and_reported(DATA_LEVEL_5).await;
+async fn keys_of_transactions_are_evicted_and_reported() {
+    assert_evicted_and_reported(" NX").await;
 }
 
-async fn assert_evicted_and_reported(level: u32) {
-    let (mut cluster, mut client) = start_cache_at_level(EvictionOrder::AllkeysLrm, level).await;
+async fn assert_evicted_and_reported(set_options: &str) {
+    let (mut cluster, mut client) = start_cache(EvictionOrder::AllkeysLrm).await;
     let () = query(&mut client, "CONFIG SET notify-keyspace-events Ee").await;
     let mut listener = client_for(&cluster, 1).get_async_pubsub().await.unwrap();
     listener.subscribe("__keyevent@0__:evicted").await.unwrap();
-    write_keys(&mut client, 0..2 * CAPACITY, |_| String::new()).await;
+    write_keys(&mut client, 0..2 * CAPACITY, |_| set_options.to_owned()).await;
     wait_until("the oldest keys are evicted", TIMEOUT, async || {
         count_existing(&mut client, 0..CAPACITY / 2).await == 0
     })

@@ -7,10 +7,11 @@
 
 use super::cluster::with_value;
 use super::virtual_time::{VirtualRing, command, query};
+use crate::front_ends::old_formats;
 use annulus_replication::replica::storage_key;
 use annulus_replication::storage::{Engine, Keyspace, Mutation};
 use dynamo::hlc::Hlc;
-use dynamo::object::{self, Actor, Object, WriteContext};
+use dynamo::object::{Actor, Object};
 use redis::RedisResult;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -364,9 +365,7 @@ async fn a_counter_of_an_earlier_data_level_keeps_its_value_when_it_gets_an_expi
     // Store a counter on all nodes, as a transaction at data level 1 would have written it a minute ago.
     let actor_epoch = 1;
     let (actor, now_ms) = (Actor::for_transactions(WRITER_ID, actor_epoch), scenario.ring.now_ms());
-    let context = WriteContext { actor, timestamp: Hlc::from_wall(now_ms - 60_000), now_ms, level: 1 };
-    let (counter, _) = Object::default().change(&object::Change::Increment { by: 1000 }, context);
-    scenario.ring.preload(["k"], &counter.unwrap());
+    scenario.ring.preload(["k"], &old_formats::counter(actor, Hlc::from_wall(now_ms - 60_000), 1000));
     for line in ["EXPIRE k 3600", "PERSIST k", "EVAL redis.call('EXPIRE','k',60) 0"] {
         scenario.query(0, line).await;
         scenario.assert_everywhere("GET k", "1000").await;

@@ -5,11 +5,9 @@ use super::cluster::{Cluster, wait_until};
 use super::linearizable::start_cluster_with;
 use crate::front_ends::server::open_connection;
 use annulus_node::config::Limits;
-use annulus_proto::v1::{InstallRingRequest, SignedRing};
 use annulus_redis::collections::is_page;
 use annulus_replication::replica::split_storage_key;
 use annulus_replication::storage::{Engine, Keyspace, ScanRange};
-use dynamo::ring::{DATA_LEVEL_3, Ring, RingView, to_json};
 use redis::AsyncCommands;
 use redis::aio::MultiplexedConnection;
 use std::collections::BTreeSet;
@@ -167,11 +165,9 @@ async fn expired_fields_are_removed_from_disk_and_others_remain() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn raising_a_ring_to_data_level_3_preserves_its_data() {
+async fn fields_of_small_and_large_hashes_expire() {
     let partitions = 16;
     let mut cluster = Cluster::new(NODES, partitions);
-    let with_level = |ring: &Ring, level| Ring { level, epoch: ring.epoch + 1, ..ring.clone() };
-    cluster.view = RingView::new(with_level(cluster.view.ring(), DATA_LEVEL_3 - 1)).unwrap();
     for node in 0..NODES {
         cluster.start(node, Limits { disk_reserve_bytes: 0, ..Limits::default() }).await;
     }
@@ -185,14 +181,6 @@ async fn raising_a_ring_to_data_level_3_preserves_its_data() {
         command.arg(&[key, "1000", "FIELDS", "1", "element-0"]);
         command.query_async(&mut client).await.map_err(|error| error.to_string())
     };
-    let refused = expire("small").await.unwrap_err();
-    assert!(refused.contains("spec.dataLevel"), "{refused}");
-
-    let raised = SignedRing::unsigned(to_json(&with_level(cluster.view.ring(), DATA_LEVEL_3)));
-    for node in 0..NODES {
-        let install = InstallRingRequest { ring: Some(raised.clone()) };
-        cluster.control(node).await.install_ring(install).await.unwrap();
-    }
     assert_eq!([expire("small").await, expire("large").await], [Ok(vec![1]), Ok(vec![1])]);
     assert_eq!(client.hlen::<_, usize>("large").await.unwrap(), 2000);
     cluster.clock_offset_ms.store(PAST_EXPIRY_MS, Ordering::Relaxed);

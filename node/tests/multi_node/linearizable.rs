@@ -2,7 +2,7 @@
 
 use super::cluster::{Cluster, wait_until};
 use annulus_node::config::Limits;
-use dynamo::ring::{DATA_LEVEL_MAX, Quorums, RingView};
+use dynamo::ring::{Quorums, RingView};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
@@ -32,14 +32,10 @@ async fn start_cluster() -> Cluster {
 
 /// Starts three nodes with n = 3 and r = w = 2, and waits until they serve.
 pub async fn start_cluster_with(limits: Limits) -> Cluster {
-    start_cluster_at_level(limits, DATA_LEVEL_MAX).await
-}
-
-pub async fn start_cluster_at_level(limits: Limits, level: u32) -> Cluster {
     let partitions = 16;
     let mut cluster = Cluster::new(NODES, partitions);
     let mut ring = cluster.view.ring().clone();
-    (ring.quorums, ring.level) = (Quorums { n: 3, r: 2, w: 2, sloppy: true }, level);
+    ring.quorums = Quorums { n: 3, r: 2, w: 2, sloppy: true };
     cluster.view = RingView::new(ring).unwrap();
     for node in 0..NODES {
         cluster.start(node, limits.clone()).await;

@@ -7,7 +7,6 @@ use super::virtual_time::{START_MS, VirtualRing, query};
 use annulus_replication::storage::{DiskSpace, Engine, Keyspace, Mutation, ScanRange};
 use bytes::Bytes;
 use dynamo::object::{Object, Payload};
-use dynamo::ring::{DATA_LEVEL_5, Ring, RingView};
 use redis::aio::MultiplexedConnection;
 use std::time::Duration;
 use tokio::time::sleep;
@@ -58,9 +57,8 @@ async fn expired_values_and_their_pages_shrink_while_a_node_is_down_and_do_not_r
 }
 
 #[tokio::test(start_paused = true)]
-async fn below_data_level_6_expired_values_stay_whole_but_are_not_counted() {
+async fn expired_values_are_not_counted_while_a_node_is_down() {
     let mut ring = VirtualRing::with_size(3, 16);
-    ring.view = RingView::new(Ring { level: DATA_LEVEL_5, ..ring.view.ring().clone() }).unwrap();
     ring.isolated.send_replace(Some(2));
     ring.start().await;
     let mut client = ring.client(0).await;
@@ -68,12 +66,6 @@ async fn below_data_level_6_expired_values_stay_whole_but_are_not_counted() {
     set_keys(&mut client, "user", "").await;
     sleep(10 * SECOND).await;
     assert_eq!(query::<usize>(&mut client, "DBSIZE").await, KEYS);
-    let stored = ring.engines[0].scan(Keyspace::Data, &ScanRange::everything(), usize::MAX, usize::MAX).unwrap();
-    let is_in_old_format = |encoded: &Bytes| {
-        let object = Object::decode(encoded.clone()).unwrap();
-        object.siblings().all(|(_, value)| !value.is_overwrite && value.payload != Payload::Tombstone)
-    };
-    assert_eq!(stored.items.iter().filter(|(_, encoded)| is_in_old_format(encoded)).count(), 2 * KEYS);
     ring.isolated.send_replace(None);
     ring.stop().await;
 }

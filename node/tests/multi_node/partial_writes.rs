@@ -5,7 +5,7 @@ use super::calls::{self, Route, create_sample, send, to_text, words};
 use super::siblings::cut_off;
 use super::virtual_time::{VirtualRing, command, query};
 use annulus_replication::storage::DiskSpace;
-use dynamo::ring::{DATA_LEVEL_3, Quorums, Ring, RingView};
+use dynamo::ring::Quorums;
 use futures::StreamExt;
 use redis::aio::MultiplexedConnection;
 use std::time::Duration;
@@ -131,21 +131,16 @@ fn halves() -> [String; 2] {
 }
 
 #[tokio::test(start_paused = true)]
-async fn flush_that_deletes_keys_one_by_one_says_that_it_has_deleted_some() {
+async fn script_flush_says_that_it_has_deleted_some_scripts() {
     let mut script_flushes = Vec::new();
     for full in halves() {
         let mut ring = new_ring();
-        let old = Ring { level: DATA_LEVEL_3, created_at_level: None, ..ring.view.ring().clone() };
-        ring.view = RingView::new(old).unwrap();
         ring.start().await;
         let mut client = ring.client(ring.outsider(&full)).await;
         for number in 0..20 {
-            query::<()>(&mut client, &format!("SET key{number} 1")).await;
             query::<()>(&mut client, &format!("SCRIPT LOAD return({number})")).await;
         }
         fill_disks(&ring, &full).await;
-        let reply = run(&mut client, "FLUSHDB").await;
-        assert!(reply.ends_with(TOOK_EFFECT), "{reply}");
         script_flushes.push(run(&mut client, "SCRIPT FLUSH").await);
     }
     // The first deletion succeeds if the other half of the nodes is full.

@@ -9,7 +9,7 @@ use annulus_proto::v1::{DeleteRequest, GetRequest, PutRequest};
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
 use dynamo::object::{Actor, Context, Object, Payload, Value, pack_string};
-use dynamo::ring::{DATA_LEVEL_5, Policy, Quorums, Ring, RingView};
+use dynamo::ring::{Policy, Quorums, Ring, RingView};
 use dynamo::token::HashKey;
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -389,28 +389,25 @@ async fn siblings_beyond_the_limits_of_a_put_and_a_transaction_are_restored() {
     assert!(payloads(&restored.unwrap()) == payloads(&object));
 }
 
-/// Below data level 6, a `SET` that has lost to a `DEL` looks like a `Put`.
-#[tokio::test(start_paused = true)]
-async fn rdb_backup_of_an_earlier_data_level_revives_no_deleted_key() {
-    let [mut source, new] = [1, 2].map(|id| new_ring(1, id));
-    source.view = RingView::new(Ring { level: DATA_LEVEL_5, ..source.view.ring().clone() }).unwrap();
-    source.preload([key(0)], &concurrent(&[CONCURRENT_PUT, CONCURRENT_DELETE]));
-    let ((rdb, message), new) = (Site::start(source, 1).await.back_up().await, Site::start(new, 1).await);
-    assert!(message.contains(" 1 "), "{message}");
-    new.restore(&rdb, full()).await.unwrap();
-    assert_eq!(new.read().await, [Read::default()]);
-}
-
 #[tokio::test(start_paused = true)]
 async fn key_that_only_get_returns_prevents_a_full_restore_and_is_flushed() {
-    let [source, mut occupied] = [1, 2].map(|id| new_ring(1, id));
-    // At this level, a flush deletes the keys one by one.
-    occupied.view = RingView::new(Ring { level: 3, ..occupied.view.ring().clone() }).unwrap();
-    let keys = 8;
-    occupied.preload((0..keys).map(key), &concurrent(&[CONCURRENT_PUT, CONCURRENT_DELETE]));
-    let ((rdb, _), occupied) = (Site::start(source, 0).await.back_up().await, Site::start(occupied, keys).await);
-    let refused = occupied.restore(&rdb, full()).await;
-    let () = query(&mut occupied.ring.client(0).await, "FLUSHALL").await;
-    assert_eq!(occupied.compare("flush", &vec![Read::default(); keys]).await, None);
-    assert!(refused.unwrap_err().to_string().contains("holds keys"));
+    // A flush deletes keys one by one if a node has written them with a clock that is far ahead.
+    for ahead_ms in [0, HOUR_MS] {
+        let [source, mut occupied] = [(1, 1), (3, 2)].map(|(nodes, id)| new_ring(nodes, id));
+        occupied.limits.guards_clock = false;
+        let written = concurrent(&[CONCURRENT_PUT, CONCURRENT_DELETE]);
+        let object = written.siblings().fold(Object::default(), |object, (dot, value)| {
+            let timestamp = value.timestamp.plus_ms(ahead_ms);
+            object.put(dot.actor, &Context::default(), Value { timestamp, ..value.clone() })
+        });
+        let keys = 8;
+        occupied.preload((0..keys).map(key), &object);
+        let ((rdb, _), occupied) =
+            (Site::start(source, 0).await.back_up().await, Site::start(occupied, keys).await);
+        let refused = occupied.restore(&rdb, full()).await;
+        occupied.ring.clock_offsets_ms[2].store(ahead_ms.cast_signed(), std::sync::atomic::Ordering::Relaxed);
+        let () = query(&mut occupied.ring.client(0).await, "FLUSHALL").await;
+        assert_eq!(occupied.compare("flush", &vec![Read::default(); keys]).await, None);
+        assert!(refused.unwrap_err().to_string().contains("holds keys"));
+    }
 }

@@ -1,33 +1,32 @@
-//! Tests commands such as `RENAME` that move a value to another hash slot. Below data level 5, such a move takes several steps. If
-//! the node crashes between two steps, the garbage collector finishes the move. While a backup is running, the source slot also
-//! retains a copy of the moved value, so that the backup cannot miss the value.
-//!
-//! Each test prepares the initial data in a `MemoryStore`, an in-memory stand-in for a ring, and preloads it into real nodes.
+//! Tests that the garbage collector finishes the *transfers* that a ring below data level 5 has left: commands such as `RENAME` that
+//! were moving a value to another hash slot in several steps. A *mark* in the destination's slot records that the value has arrived.
 
 use super::cluster::{Cluster, wait_until};
+use super::virtual_time::{START_MS, VirtualRing};
 use crate::front_ends::memory::MemoryStore;
+use crate::front_ends::old_formats::{MARK_TTL_MS, Transfer, written};
 use crate::front_ends::server::{open_connection, serve};
 use annulus_node::config::Limits;
-use annulus_redis::BackupRegistry;
-use dynamo::ring::{DATA_LEVEL_4, Quorums, Ring, RingView};
-use dynamo::token::slot;
+use annulus_replication::replica::storage_key;
+use annulus_replication::storage::{Engine, Keyspace};
+use dynamo::object::{Kind, Object, packed};
+use dynamo::ring::{Quorums, Ring, RingView};
 use redis::AsyncCommands;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
+use tokio::time::sleep;
 
+const NODES: usize = 3;
 const PARTITIONS: u32 = 16;
+/// A time at which a mark was written that has expired a day ago.
+const LONG_AGO_MS: u64 = START_MS - MARK_TTL_MS - 24 * 3_600_000;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn interrupted_move_is_finished_after_its_node_has_crashed() {
-    const NODES: usize = 3;
-    // Produce the state that a crash leaves: the rename removes the source key, but fails to write to the destination's slot.
-    let crashed = serve(MemoryStore::with_level(Limits::default(), DATA_LEVEL_4)).await;
+async fn large_value_of_an_interrupted_move_returns_to_its_source() {
+    let crashed = serve(MemoryStore::new(Limits::default())).await;
     let mut client = open_connection(&redis::Client::open(format!("redis://{}", crashed.address)).unwrap()).await;
     let elements: Vec<u32> = (0..5000).collect();
     client.rpush::<_, _, ()>("from", &elements).await.unwrap();
-    crashed.store.read_only_slots.lock().unwrap().insert(slot(b"to"));
-    client.rename::<_, _, ()>("from", "to").await.unwrap_err();
-    assert!(!client.exists::<_, bool>("from").await.unwrap());
+    Transfer::new(7, 0, "RENAME from to").take(&crashed.store, b"from");
 
     let mut cluster = Cluster::new(NODES, PARTITIONS);
     let quorums = Quorums { n: 3, r: 2, w: 2, sloppy: true };
@@ -40,49 +39,69 @@ async fn interrupted_move_is_finished_after_its_node_has_crashed() {
     }
     let mut client =
         open_connection(&redis::Client::open(format!("redis://{}", cluster.client_address(0))).unwrap()).await;
-    wait_until("the ring serves", Duration::from_secs(60), async || {
-        client.get::<_, Option<String>>("key").await.is_ok()
+    wait_until("the value has returned", Duration::from_secs(60), async || {
+        client.lrange::<_, Vec<u32>>("from", 0, -1).await.is_ok_and(|found| found == elements)
     })
     .await;
-    // Advance the clocks, because the collector finishes a move only once it is ten seconds old.
-    cluster.clock_offset_ms.store(60_000, Ordering::Relaxed);
-    wait_until("the move is complete", Duration::from_secs(60), async || {
-        client.lrange::<_, Vec<u32>>("to", 0, -1).await.is_ok_and(|found| found == elements)
-    })
-    .await;
-    assert!(!client.exists::<_, bool>("from").await.unwrap());
+    assert!(!client.exists::<_, bool>("to").await.unwrap());
     cluster.stop().await;
 }
 
-/// A slot retains at most 64 MiB for a backup, and abandons the backup beyond that. A large list is stored as separate objects, its
-/// *pages*, which must count too.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn pages_count_towards_the_limit_on_moved_data_retained_for_a_backup() {
-    // Register a running backup. The registry is then the only key in the store.
-    let store = MemoryStore::new(Limits::default());
-    BackupRegistry::begin(&store).await.unwrap();
-    let registry_key = store.keys().remove(0);
-    let mut cluster = Cluster::new(1, PARTITIONS);
-    cluster.view = RingView::new(Ring { level: DATA_LEVEL_4, ..cluster.view.ring().clone() }).unwrap();
-    cluster.preload(0, [(registry_key.clone(), store.object(&registry_key).encode())]);
-    let gc_interval = Duration::from_millis(200);
-    cluster.start(0, Limits { disk_reserve_bytes: 0, gc_interval, ..Limits::default() }).await;
-    let mut client =
-        open_connection(&redis::Client::open(format!("redis://{}", cluster.client_address(0))).unwrap()).await;
-    wait_until("the node serves", Duration::from_secs(60), async || {
-        client.exists::<_, bool>("from").await.is_ok()
-    })
-    .await;
-    let initial_registry = cluster.stored(0, &registry_key);
-    // Each iteration moves nearly 4 MiB, so the 17th exceeds the limit. Abandoning the backup removes it from the registry.
-    for _ in 0..17 {
-        assert_eq!(cluster.stored(0, &registry_key), initial_registry, "the limit is not reached yet");
-        client.rpush::<_, _, ()>("from", vec!["x".repeat(1 << 16); 63]).await.unwrap();
-        client.rename::<_, _, ()>("from", "to").await.unwrap();
+#[tokio::test(start_paused = true)]
+async fn each_element_exists_once_after_the_marks_have_expired() {
+    const MOVES: u64 = 200;
+    let mut ring = VirtualRing::with_size(NODES, PARTITIONS);
+    let list = written(packed(Kind::List, b"\0\0\0\x03job"), LONG_AGO_MS, None);
+    let has_arrived = |id: u64| id.is_multiple_of(2);
+    let transfer = |id| Transfer::new(id + 1, 0, &format!("LMOVE from{id} to{id} LEFT LEFT"));
+    for id in 0..MOVES {
+        let transfer = transfer(id);
+        ring.preload([transfer.intent_key()], &transfer.intent(LONG_AGO_MS));
+        ring.preload([transfer.content_key()], &list);
+        if has_arrived(id) {
+            ring.preload([transfer.mark_key()], &Transfer::mark("+OK\r\n", LONG_AGO_MS));
+            ring.preload([format!("to{id}")], &list);
+        }
     }
-    wait_until("the backup is abandoned", Duration::from_secs(60), async || {
-        cluster.stored(0, &registry_key) != initial_registry
-    })
-    .await;
-    cluster.stop().await;
+    ring.start().await;
+    sleep(Duration::from_secs(60)).await;
+    let mut client = ring.client(0).await;
+    for id in 0..MOVES {
+        let lengths: (u64, u64) = redis::pipe()
+            .llen(format!("from{id}"))
+            .llen(format!("to{id}"))
+            .query_async(&mut client)
+            .await
+            .unwrap();
+        assert_eq!(lengths, if has_arrived(id) { (0, 1) } else { (1, 0) }, "move {id}");
+    }
+    for transfer in (0..MOVES).map(transfer) {
+        for key in [transfer.intent_key(), transfer.content_key(), transfer.mark_key()] {
+            let found = ring.engines[0].get(Keyspace::Data, &storage_key(ring.view.token(&key), &key));
+            assert_eq!(found.unwrap(), None, "{key:?} is left");
+        }
+    }
+    ring.stop().await;
+}
+
+/// The finisher may come much later, for example if the source's slot has no quorum. While a node is down, expired values shrink.
+#[tokio::test(start_paused = true)]
+async fn collector_neither_removes_nor_shrinks_an_expired_mark() {
+    for down in [None, Some(2)] {
+        let mut ring = VirtualRing::with_size(NODES, PARTITIONS);
+        let (key, mark) =
+            (Transfer::new(7, 0, "RENAME from to").mark_key(), Transfer::mark("+OK\r\n", LONG_AGO_MS));
+        ring.preload([&key[..], b"ordinary"], &mark);
+        ring.isolated.send_replace(down);
+        ring.start().await;
+        sleep(Duration::from_secs(60)).await;
+        let stored = |key: &[u8]| {
+            let found = ring.engines[0].get(Keyspace::Data, &storage_key(ring.view.token(key), key)).unwrap();
+            Object::decode_or_absent(found.unwrap_or_default()).unwrap()
+        };
+        assert_ne!(stored(b"ordinary"), mark, "the collector has not run");
+        assert_eq!(stored(&key), mark);
+        ring.isolated.send_replace(None);
+        ring.stop().await;
+    }
 }

@@ -4,11 +4,12 @@
 //! a number that the node never issues twice.
 
 use super::cluster::{Cluster, incarnation, wait_until, wall_ms};
+use crate::front_ends::old_formats;
 use annulus_node::config::Limits;
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
-use dynamo::object::{Actor, Change, Object, Payload, Value, WriteContext};
-use dynamo::ring::{DATA_LEVEL_4, Quorums, Ring, RingView};
+use dynamo::object::{Actor, Object, Payload, Value};
+use dynamo::ring::{Quorums, Ring, RingView};
 use redis::AsyncCommands;
 use redis::aio::MultiplexedConnection;
 use std::time::Duration;
@@ -48,11 +49,10 @@ fn stored_object(cluster: &Cluster, node: usize, key: &[u8]) -> Object {
 async fn a_restart_adds_one_actor_to_a_key_and_writes_add_none() {
     const RESTARTS: usize = 6;
     let mut cluster = Cluster::new(1, PARTITIONS);
-    // Below data level 4, actor IDs are random and version vector entries are never pruned.
-    let ring = Ring { level: DATA_LEVEL_4 - 1, ..cluster.view.ring().clone() };
-    cluster.view = RingView::new(ring).unwrap();
+    // Keep all entries of the version vector.
+    let limits = Limits { obsolete_entries_max: usize::MAX, ..limits() };
     for _ in 0..RESTARTS {
-        cluster.start(0, limits()).await;
+        cluster.start(0, limits.clone()).await;
         let mut client = client(&cluster, 0).await;
         for number in 0..20 {
             wait_until("the key is written", TIMEOUT, async || {
@@ -81,9 +81,7 @@ fn bloated_objects() -> [Object; 2] {
     let counter = (1..1000).fold(Object::default(), |object, birth| {
         // A transaction's actor uses the bitwise complement of the incarnation, so that it differs from the actors of plain writes.
         let actor = Actor { incarnation: !actor(birth).incarnation, birth };
-        let context =
-            WriteContext { actor, timestamp: timestamp_of(birth), now_ms: wall_ms(), level: DATA_LEVEL_4 - 1 };
-        object.change(&Change::Increment { by: 1 }, context).0.unwrap()
+        object.merge(&old_formats::counter(actor, timestamp_of(birth), 1))
     });
     [string, counter]
 }

@@ -12,7 +12,7 @@ use annulus_proto::v1::{SignedRing, StatusRequest};
 use annulus_replication::net::{self, BoxedIo, Connector, Incoming};
 use annulus_replication::peers::StallMeter;
 use annulus_replication::replica::storage_key;
-use annulus_replication::storage::{ActorIds, Committer, Engine, Keyspace, MemoryEngine, Mutation};
+use annulus_replication::storage::{Committer, Engine, Keyspace, MemoryEngine, Mutation};
 use dynamo::moves::{self, DesiredMember, DesiredRing};
 use dynamo::object::Object;
 use dynamo::ring::{Quorums, RingView, to_json};
@@ -370,9 +370,7 @@ impl VirtualRing {
             Some((stopped, at_ms)) if stopped == node => Duration::from_millis(at_ms),
             _ => Duration::from_millis(wall_ms(started).saturating_add_signed(offset_ms.load(Relaxed))),
         });
-        // Issues the IDs under which this node's writes appear in version vectors.
-        let actor_ids = ActorIds::open(engine.clone(), rand::random()).unwrap();
-        Resources { engine, committer, overlays, actor_ids, wall, stalls: StallMeter::default(), tls: None }
+        Resources { engine, committer, overlays, wall, stalls: StallMeter::default(), tls: None }
     }
 
     /// Returns the function with which `node` connects to its peers. Each connection passes through a [`relay`] in each direction.

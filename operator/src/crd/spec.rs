@@ -76,6 +76,10 @@ pub struct KeyValueClusterSpec {
             .message("spec.partitions may only be raised, because partitions can be split but not merged; keep it, or create another cluster with fewer and copy the data")
     )]
     pub partitions: i32,
+    /// The version of the stored formats. Every cluster runs at level 6, which is the default and the only valid value.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(range(min = 6, max = 6))]
+    pub data_level: Option<i32>,
     /// Default read and write quorums, for requests that do not specify their own.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub consistency: Option<Consistency>,

@@ -396,7 +396,7 @@ fn reasons_that_need_manual_action_are_documented_and_have_alerts() {
     let mut manual_count = 0;
     for (variant, code) in codes {
         let (name, code) = (variant.split([' ', '(']).next().unwrap(), code.trim_end_matches("\","));
-        let needs_help = manual.contains(&format!("Self::{name} "));
+        let needs_help = manual.split_whitespace().any(|word| word == format!("Self::{name}"));
         assert_eq!(marked.contains(&format!("[`{code}`]")), needs_help, "{code}");
         manual_count += usize::from(needs_help);
     }

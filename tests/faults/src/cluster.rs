@@ -4,7 +4,7 @@
 //! publishes each new *ring*, the document that lists the members and their partitions.
 
 use crate::process;
-use crate::sandbox::{self, Disk, Family, Net};
+use crate::sandbox::{Disk, Family, Net};
 use annulus_planner::{Action, Desired, Process, Processes};
 use annulus_proto::v1::control_client::ControlClient;
 use annulus_proto::v1::{InstallRingRequest, NodeStatus, SignedRing, StatusRequest};
@@ -98,6 +98,12 @@ pub struct Node {
 }
 
 impl Node {
+    /// Returns the node's data directory.
+    #[must_use]
+    pub fn data_directory(&self) -> PathBuf {
+        self.disk.mount.join("data")
+    }
+
     /// Returns the file that the process of [`Cluster::spawn_appender`] writes.
     #[must_use]
     pub fn appender_file(&self) -> PathBuf {
@@ -118,8 +124,6 @@ pub struct Cluster {
     pub nodes: Vec<Node>,
     /// The desired number of nodes.
     size: u32,
-    /// The requested data level. With `None`, a new cluster uses the newest level.
-    pub level: Option<u32>,
     /// The planner's substitute for Kubernetes objects in a ring of local processes: the published ring and the number of nodes.
     /// That number includes nodes that a fault has stopped.
     processes: Processes,
@@ -147,29 +151,12 @@ impl Cluster {
         let (planted, directory) = (environment.planted.clone(), directory.to_owned());
         let processes = Processes { count: u32::try_from(nodes.len())?, ..Processes::default() };
         let size = processes.count;
-        let mut cluster =
-            Self { program, current_program, planted, directory, nodes, size, level: None, processes };
+        let mut cluster = Self { program, current_program, planted, directory, nodes, size, processes };
         for ordinal in 0..cluster.nodes.len() {
             cluster.spawn(ordinal, &Wrapper::None)?;
         }
         cluster.settle().await?;
         Ok(cluster)
-    }
-
-    /// Discards all data, and restarts the nodes as a new cluster at the given data level.
-    ///
-    /// # Errors
-    /// Fails if the new cluster does not start.
-    pub async fn recreate_at_level(&mut self, level: u32) -> anyhow::Result<()> {
-        (0..self.nodes.len()).try_for_each(|ordinal| self.kill(ordinal))?;
-        std::fs::remove_file(self.directory.join("ring.json"))?;
-        (self.level, self.processes) =
-            (Some(level), Processes { count: self.processes.count, ..Processes::default() });
-        for ordinal in 0..self.nodes.len() {
-            self.nodes[ordinal].disk.replace()?;
-            self.spawn(ordinal, &Wrapper::None)?;
-        }
-        self.settle().await
     }
 
     /// Scales in, and returns the stopped nodes.
@@ -224,7 +211,7 @@ impl Cluster {
             }
             Wrapper::FakeClock => {
                 let mut command = node.net.command(&self.program.to_string_lossy());
-                command.env("LD_PRELOAD", sandbox::clock_library()?).env("FAKETIME_NO_CACHE", "1");
+                command.env("LD_PRELOAD", annulus_tests::ring::clock_library()?).env("FAKETIME_NO_CACHE", "1");
                 command.env("FAKETIME_TIMESTAMP_FILE", clock_path(&self.directory, &node.name));
                 // Leave the monotonic clock alone, so that timers and timeouts are unaffected. Set both names that libfaketime
                 // accepts for this option.
@@ -460,7 +447,7 @@ fn log_path(directory: &Path, name: &str) -> PathBuf {
 /// Adds the arguments of `annulus-node serve` to the command, and starts it.
 fn spawn_server(command: &mut Command, node: &Node, directory: &Path) -> anyhow::Result<Child> {
     let log = OpenOptions::new().create(true).append(true).open(log_path(directory, &node.name))?;
-    command.arg("serve").arg("--data-dir").arg(node.disk.mount.join("data"));
+    command.arg("serve").arg("--data-dir").arg(node.data_directory());
     command.args(["--cluster", &CLUSTER.to_string(), "--name", &node.name]);
     // `--insecure` is safe, because nothing else uses these networks.
     command.arg("--insecure").arg("--ring-file").arg(directory.join("ring.json"));

@@ -55,18 +55,6 @@ pub fn run(program: &str, arguments: &[&str]) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns the path of libfaketime, which fakes a program's clock.
-///
-/// # Errors
-/// Fails if it is not installed.
-pub fn clock_library() -> anyhow::Result<PathBuf> {
-    let directories = std::fs::read_dir("/usr/lib")?.filter_map(Result::ok);
-    let mut found = directories
-        .map(|directory| directory.path().join("faketime/libfaketimeMT.so.1"))
-        .filter(|path| path.exists());
-    found.next().context("libfaketime is missing; `make faults` installs it")
-}
-
 /// The IP family over which nodes communicate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Family {

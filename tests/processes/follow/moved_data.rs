@@ -3,12 +3,12 @@
 use super::{ALLOW_DISCARD, BackgroundTool};
 use crate::backup::{connect, dump_all, run_tool, run_tool_with_env, set_all};
 use annulus_tests::ring::{Ring, signal};
-use anyhow::{Context, ensure};
+use anyhow::ensure;
 use nix::sys::signal::Signal;
 use redis::{Commands, Connection, Value, cmd};
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// Cases of data that moves during a backup, as (command that writes the source key, commands that move the data, command that reads
 /// the source key). A backup reads hash slots in ascending order: `{10}` is in one of the first slots, and `{40}` and `{44}` are in
@@ -57,10 +57,7 @@ fn check_moved(client: &mut Connection, before: &[Value]) -> anyhow::Result<()> 
     for ((found, before), (_, moves, _)) in read_moved(client)?.iter().zip(before).zip(MOVES) {
         ensure!(found == before, "the source key of {moves:?} has the wrong value: {:.200}", format!("{found:?}"));
     }
-    // `{40}again` was renamed and then written again, so the backup stores its old value under a generated name.
-    let moved_keys: Vec<String> = client.keys("annulus-moved:*:{40}again")?;
-    ensure!(moved_keys.len() == 1 && client.get::<_, String>(&moved_keys[0])? == "old", "{moved_keys:?}");
-    ensure!(client.get::<_, String>("{40}again")? == "new");
+    ensure!(client.get::<_, String>("{40}again")? == "old" && !client.exists::<_, bool>("{10}again")?);
     let mut items = BTreeSet::new();
     for tag in TAGS {
         items.extend(client.lrange::<_, Vec<u32>>(format!("{{{tag}}}round"), 0, -1)?);
@@ -69,17 +66,11 @@ fn check_moved(client: &mut Connection, before: &[Value]) -> anyhow::Result<()> 
     Ok(())
 }
 
-/// Returns the number of keys that a node stores, including internal keys.
-fn stored_keys(ring: &Ring) -> anyhow::Result<u64> {
-    ring.status()?["nodes"][0]["keys"].as_u64().context("the status has no key count")
-}
-
 #[test]
 #[ignore = "slow: make unit-long"]
 fn backup_contains_data_moved_between_hash_slots_while_it_runs() -> anyhow::Result<()> {
     const KEYS: u64 = 2000;
-    // At data level 4, a backup reads one hash slot at a time. At higher levels, it is a consistent snapshot: see `atomic.rs`.
-    let flags = ["--nodes", "3", "--partitions", "64", "--data-level", "4"];
+    let flags = ["--nodes", "3", "--partitions", "64"];
     let (mut primary, mut standby) = (Ring::start(&flags)?, Ring::start(&flags)?);
     let directory = tempfile::tempdir()?;
     let url = format!("file://{}", directory.path().display());
@@ -110,7 +101,7 @@ fn backup_contains_data_moved_between_hash_slots_while_it_runs() -> anyhow::Resu
         {
             execute(&mut primary_client, line)?;
         }
-        // The nodes retain a copy of the moved data for the backup. Pause so that their cleanup runs. It must keep that copy.
+        // Let the garbage collector remove the source keys and their pages.
         std::thread::sleep(Duration::from_secs(18));
         signal(pid, Signal::SIGCONT)?;
         ensure!(backup.process.wait()?.success(), "the backup has failed");
@@ -125,21 +116,10 @@ fn backup_contains_data_moved_between_hash_slots_while_it_runs() -> anyhow::Resu
     BackgroundTool::follow(&standby, &url)?.wait_until_applied(&url, "one")?;
     check_moved(&mut standby_client, &before)?;
 
-    // The next backup must not contain the data at its old location, even if the nodes still retain it.
+    // The next backup must not contain the data at its old location.
     ensure!(run_tool(&primary, &["backup", "--to", &url, "--name", "two"])?.status.success());
     let done = run_tool_with_env(&standby, &["restore", "--from", &format!("{url}/two")], &ALLOW_DISCARD)?;
     ensure!(done.status.success() && dump_all(&mut primary_client)? == dump_all(&mut standby_client)?, "{done:?}");
-    // Wait until the primary has deleted the retained copies. The counts include internal keys, so they need not be equal.
-    let deadline = Instant::now() + Duration::from_secs(90);
-    while stored_keys(&primary)? > stored_keys(&standby)? + 20 {
-        ensure!(
-            Instant::now() < deadline,
-            "the primary still stores {} keys, while the standby stores {}",
-            stored_keys(&primary)?,
-            stored_keys(&standby)?
-        );
-        std::thread::sleep(Duration::from_millis(500));
-    }
 
     cmd("FLUSHALL").exec(&mut primary_client)?;
     ensure!(run_tool(&primary, &["restore", "--from", &format!("{url}/one")])?.status.success());

@@ -7,7 +7,6 @@
 //!
 //! * A *list* is the preference list of a partition (a range of hash slots). A moving partition also has a second, *pending* list.
 //! * *Leftovers* are data of partitions that have moved away.
-//! * A *transfer* moves a value between hash slots. It is used only below data level 5.
 
 use crate::scripted::ScriptedScenario;
 
@@ -39,7 +38,6 @@ impl Bug {
             _ if self.scripted.is_some() => (1, &[0]),
             NOT_UNDONE => (16, &[3, 4, 5, 7, 11, 12, 15]),
             LINEARIZABLE => (16, &[4, 5, 12]),
-            NOT_UNDONE_AT_LEVEL_4 => (16, &[15]),
             ATOMIC => (16, &[13]),
             LEASE_READS => (8, &[3]),
             // These seeds have skewed clocks, which the nodes do not correct.
@@ -77,7 +75,6 @@ const CONSISTENT_BACKUP: &str = "a backup has whole transactions";
 const RECOVERY_POINTS: &str = "recovery points are complete and consistent";
 const NOT_UNDONE: &str = "an acknowledged write is not undone";
 const LINEARIZABLE: &str = "with one faulty node, a key is linearizable";
-const NOT_UNDONE_AT_LEVEL_4: &str = "at data level 4, an acknowledged write is not undone";
 const LEASE_READS: &str = "a lease read misses no acknowledged write";
 const BOUNDED_METADATA: &str = "a key's metadata is bounded";
 const EXPIRY: &str = "a key expires when it is due, and not before";
@@ -183,9 +180,6 @@ pub const BUGS: &[Bug] = &[
     bug("fallbacks-for-live-replicas", LINEARIZABLE),
     bug("transactions-not-backdated", LINEARIZABLE),
     bug("flush-not-propagated", NOT_UNDONE),
-    bug("transferred-value-survives-flush", NOT_UNDONE_AT_LEVEL_4),
-    bug("transfer-applied-twice", NOT_UNDONE_AT_LEVEL_4).starting_at(239),
-    bug("abandoned-transfer-not-recovered", NOT_UNDONE_AT_LEVEL_4),
     bug("writes-ignore-lease-holders", LEASE_READS),
     bug("lease-revocation-not-awaited", LEASE_READS).starting_at(115),
     bug("actor-for-each-write", BOUNDED_METADATA),

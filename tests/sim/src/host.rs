@@ -6,7 +6,7 @@ use crate::sockets;
 use annulus_node::config::Limits;
 use annulus_node::node::{self, Identity, Listeners, Resources};
 use annulus_replication::peers::StallMeter;
-use annulus_replication::storage::{ActorIds, Committer, Engine};
+use annulus_replication::storage::{Committer, Engine};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
@@ -50,16 +50,6 @@ pub async fn run(shared: Arc<Shared>, node: usize) {
             overlays.committed(changes, result.is_ok());
         })
     };
-    // `ActorIds` allocates the IDs under which this node appears in version vectors.
-    let random = u32::try_from(shared.random() & u128::from(u32::MAX)).unwrap_or(0);
-    let actor_ids = match ActorIds::open(engine.clone(), random) {
-        Ok(actor_ids) => actor_ids,
-        Err(error) => {
-            // Like the real process, exit and get restarted.
-            shared.trace.log(|| format!("{} cannot start: {error}", name(node)));
-            return;
-        }
-    };
     let wall = {
         let shared = shared.clone();
         Arc::new(move || {
@@ -67,8 +57,7 @@ pub async fn run(shared: Arc<Shared>, node: usize) {
             Duration::from_millis(shared.wall_ms(node).saturating_add_signed(step_ms))
         })
     };
-    let resources =
-        Resources { engine, committer, overlays, actor_ids, wall, stalls: StallMeter::default(), tls: None };
+    let resources = Resources { engine, committer, overlays, wall, stalls: StallMeter::default(), tls: None };
     // The incarnation is the UUID of the volume's data. An empty volume gets a new one.
     let identity = Identity { cluster: shared.cluster, incarnation: volume.incarnation, name: name(node) };
     let listeners = Listeners {

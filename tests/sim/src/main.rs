@@ -114,8 +114,10 @@ fn main() {
 
 /// Runs a seed, and prints a one-line summary followed by any *findings*: the violations that the checkers have detected.
 fn run_one(seed: u64, scripted: Option<ScriptedScenario>, verbose: bool) -> anyhow::Result<()> {
-    let filter =
-        std::env::var("RUST_LOG").ok().map(|filter| annulus_node::log_filter::parse(&filter)).transpose()?;
+    let filter = std::env::var("RUST_LOG")
+        .ok()
+        .map(|filter| filter.parse::<tracing_subscriber::filter::Targets>())
+        .transpose()?;
     let log = tracing_subscriber::fmt::layer().with_writer(std::io::stderr).with_ansi(false).without_time();
     let marks = MarkCounts::default();
     tracing_subscriber::registry().with(marks.layer()).with(log.with_filter(filter.unwrap_or_default())).init();

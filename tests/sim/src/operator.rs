@@ -85,12 +85,7 @@ fn desired(shared: &Shared) -> anyhow::Result<Desired> {
         copy_bytes_per_second,
     );
     let policy = Policy { key_log: shared.scenario.is_archived, ..desired.policy };
-    Ok(Desired {
-        policy,
-        delete_on_scale_in: shared.scenario.deletes_volumes,
-        level: shared.scenario.level,
-        ..desired
-    })
+    Ok(Desired { policy, delete_on_scale_in: shared.scenario.deletes_volumes, ..desired })
 }
 
 /// Queries the status of all nodes that should be running. Returns a `Process` for each: the planner's view of a node.

@@ -5,7 +5,7 @@
 use crate::scheduler::ClockRate;
 use crate::scripted::ScriptedScenario;
 use annulus_node::config::Limits;
-use dynamo::ring::{DATA_LEVEL_SINGLE_TIMESTAMP, Quorums};
+use dynamo::ring::Quorums;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use std::time::Duration;
@@ -33,8 +33,6 @@ pub struct Scenario {
     pub quorums: Quorums,
     /// Number of partitions (token ranges) of the ring.
     pub partitions: u32,
-    /// Data level of the ring. `None`: the newest.
-    pub level: Option<u32>,
     /// Time step of the simulated network.
     pub tick: Duration,
     /// Maximum latency of a message without faults.
@@ -318,7 +316,6 @@ impl Scenario {
             nodes,
             quorums: Quorums { n, r, w, sloppy: rng.random_bool(0.7) },
             partitions: 16,
-            level: None,
             tick: Duration::from_millis(*pick(&mut rng, &[2, 5])),
             latency_max: Duration::from_millis(*pick(&mut rng, &[3, 10, 40])),
             commit_time: Duration::from_millis(*pick(&mut rng, &[1, 3, 15, 60])),
@@ -479,8 +476,6 @@ impl Scenario {
             }
             7 => {
                 self.faults = HANGS.to_vec();
-                // Rings whose data level was not raised after an upgrade retry writes differently.
-                self.level = (self.seed % 16 == 15).then_some(DATA_LEVEL_SINGLE_TIMESTAMP - 1);
                 self.checks_freshness = true;
                 let majority = self.quorums.n / 2 + 1;
                 self.quorums = Quorums { r: majority, w: majority, sloppy: false, ..self.quorums };

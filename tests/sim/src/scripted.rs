@@ -137,8 +137,6 @@ impl ScriptedScenario {
             scripted: Some(self),
             nodes,
             quorums: Quorums { sloppy: false, ..Quorums::default() },
-            // Use the newest data level.
-            level: None,
             tick: Duration::from_millis(5),
             latency_max: Duration::from_millis(3),
             commit_time: Duration::from_millis(if self == Self::WriteLostByCoordinator { 200 } else { 3 }),

@@ -43,7 +43,7 @@ const REPAIR_TIME: Duration = Duration::from_secs(3);
 const UPDATE_CLIENTS: u64 = 3;
 /// Number of clients that check that acknowledged writes are not undone. They run only if the scenario sets `checks_freshness`.
 const FRESHNESS_CLIENTS: u64 = 6;
-/// Number of clients that execute transactions over several hash slots. They run only at the newest data level.
+/// Number of clients that execute transactions over several hash slots.
 const TRANSACTION_CLIENTS: u64 = 3;
 /// Replaces `TRANSACTION_CLIENTS` if the scenario sets `targets_intents`, which aims faults at transactions that are committing.
 const FOCUSED_TRANSACTION_CLIENTS: u64 = 10;
@@ -144,15 +144,11 @@ async fn run_chaos_phase(shared: &Arc<Shared>) -> anyhow::Result<()> {
         let freshness_clients = (1..=FRESHNESS_CLIENTS).map(|number| freshness::Client::new(shared, number).run());
         clients.extend(freshness_clients.map(tokio::task::spawn_local));
     }
-    let is_newest_data_level = shared.scenario.level.is_none();
-    if is_newest_data_level {
-        let count =
-            if shared.scenario.targets_intents { FOCUSED_TRANSACTION_CLIENTS } else { TRANSACTION_CLIENTS };
-        let transaction_clients = (1..=count).map(|number| transactions::Client::new(shared, number).run());
-        clients.extend(transaction_clients.map(tokio::task::spawn_local));
-    }
+    let count = if shared.scenario.targets_intents { FOCUSED_TRANSACTION_CLIENTS } else { TRANSACTION_CLIENTS };
+    let transaction_clients = (1..=count).map(|number| transactions::Client::new(shared, number).run());
+    clients.extend(transaction_clients.map(tokio::task::spawn_local));
     // These seeds have long outages or wrong clocks.
-    if is_newest_data_level && [0, 1, 6].contains(&(shared.scenario.seed % 8)) {
+    if [0, 1, 6].contains(&(shared.scenario.seed % 8)) {
         clients.push(tokio::task::spawn_local(expiry::Client::new(shared).run()));
     }
     if shared.scenario.has_subscribers() {

@@ -20,6 +20,7 @@ use crate::retry::cluster_error;
 use crate::source::RestoreOptions;
 use annulus_redis::dataset::{self, SWEEP_CHECK_INTERVAL};
 use annulus_redis::store::KeyValue;
+use dynamo::ring::DATA_LEVEL;
 use dynamo::token::SLOTS;
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -71,7 +72,7 @@ impl<'a> Session<'a> {
         has_predecessor: bool,
     ) -> Result<(), Error> {
         let store = &*self.target.store;
-        point.check_readable(store, self.options)?;
+        point.check_readable(self.options)?;
         if !(self.options.may_replace && has_predecessor)
             && dataset::has_keys(store).await.map_err(cluster_error)?
         {
@@ -167,7 +168,7 @@ impl<'a> Session<'a> {
             target.marker.lock().standby.get_or_insert(new);
         }
         if state.applied < goal.number {
-            goal.check_readable(&*target.store, self.options)?;
+            goal.check_readable(self.options)?;
             self.report_phase();
             let is_long = state.next_slot < SLOTS || goal.number - state.applied > UNLEASED_SEGMENTS_MAX;
             tokio::select! {
@@ -213,12 +214,12 @@ impl<'a> Session<'a> {
 
 impl Segment {
     /// Checks that a cluster can decrypt and store the entries.
-    pub(crate) fn check_readable(&self, store: &dyn KeyValue, options: &RestoreOptions) -> Result<(), Error> {
+    pub(crate) fn check_readable(&self, options: &RestoreOptions) -> Result<(), Error> {
         let needed = self.level;
-        let level = store.level();
-        if level < needed {
-            let why =
-                format!("the archive needs data level {needed}, but this cluster has level {level}; raise it");
+        if needed > DATA_LEVEL {
+            let why = format!(
+                "the archive has data level {needed}, but this version reads up to {DATA_LEVEL}; upgrade it"
+            );
             return Err(Error::Invalid(why));
         }
         self.check_key(options.identity.as_ref())

@@ -118,7 +118,7 @@ async fn poll_members(
 ) -> Result<Statuses, Error> {
     let ring = view.ring();
     if !ring.policy.key_log {
-        let why = "the nodes do not log changed keys; that requires data level 6, and spec.backup.continuous or `dev --key-log`";
+        let why = "the nodes do not log changed keys; that requires spec.backup.continuous or `dev --key-log`";
         return Err(Error::Cluster(why.to_owned()));
     }
     let request = |index| async move {
@@ -178,8 +178,7 @@ async fn take_cut(
 /// difference that is longer than a cut. `started` is the start of the round.
 fn apply_node_clocks(segment: &mut Segment, taken: &Taken, started: Instant) {
     // A node has read its clock after its snapshot, and before its reply arrived.
-    let readings =
-        taken.values().filter_map(|(reply, arrived)| Some((reply.now_ms?, millis(*arrived - started) + 1)));
+    let readings = taken.values().map(|(reply, arrived)| (reply.now_ms, millis(*arrived - started) + 1));
     let mut readings: Vec<_> = readings.collect();
     readings.sort_unstable();
     let Some(&(median_ms, _)) = readings.get(readings.len() / 2) else { return };

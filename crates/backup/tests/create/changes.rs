@@ -164,7 +164,8 @@ async fn four_workers_archive_changes_three_times_as_fast_as_one() {
     let (one, four) = (time_of_round(1).await, time_of_round(4).await);
     println!("one worker: {one:?}, four workers: {four:?}");
     assert!(one < REQUEST_TIME * 40, "fetches and uploads do not overlap");
-    assert!(four * 3 <= one);
+    // The times are polled once per millisecond.
+    assert!(four * 3 <= one + Duration::from_millis(3));
 }
 
 #[tokio::test(start_paused = true)]

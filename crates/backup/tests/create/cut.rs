@@ -106,14 +106,13 @@ async fn a_cut_needs_the_same_majority_in_all_steps() {
 async fn a_cut_is_causal_only_if_its_snapshots_are_taken_within_the_holds() {
     // Each node's time for a snapshot in milliseconds, whether the cut is causal, and the numbers of snapshots and of holds.
     for (take_ms, expected) in [
-        ([Some(50), Some(50), Some(50)], (true, 3, 3)),
-        ([Some(1), Some(1), Some(500)], (true, 2, 3)),
-        ([Some(50), Some(50), Some(100)], (true, 2, 3)),
-        ([Some(1), Some(100), Some(100)], (false, 3, 9)),
-        ([Some(1), Some(1), None], (false, 3, 0)),
+        ([50, 50, 50], (true, 3, 3)),
+        ([1, 1, 500], (true, 2, 3)),
+        ([50, 50, 100], (true, 2, 3)),
+        ([1, 100, 100], (false, 3, 9)),
     ] {
         let (cluster, mut snapshots) = (slow_cluster(), 0);
-        *cluster.0.take_times.lock() = take_ms.map(|take_ms| take_ms.map(Duration::from_millis));
+        *cluster.0.take_times.lock() = take_ms.map(Duration::from_millis);
         let (manifest, _) = back_up(&cluster, || snapshots = cluster.0.snapshots.lock().len()).await;
         let found = (manifest.cut.unwrap().is_causal, snapshots, cluster.0.holds.load(Relaxed));
         assert_eq!(found, expected, "{take_ms:?}");

@@ -1,9 +1,9 @@
 //! Backups of a primary that a standby has replaced. The tests act as the operator, which *fences* the primary with a read-only ring.
 
-use crate::memory::{KEYS, Shared, cluster, cluster_at};
+use crate::memory::{KEYS, Shared, cluster};
 use crate::{NO_FAILURE, THIS_CLUSTER, assert_has_all_keys, directory, options};
 use annulus_backup::{Options, Progress, SnapshotStep, create};
-use dynamo::ring::{DATA_LEVEL_4, DATA_LEVEL_MAX, RingView};
+use dynamo::ring::RingView;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -64,13 +64,11 @@ async fn files_from_before_the_fence_are_not_reused() {
 
 #[tokio::test(start_paused = true)]
 async fn backup_completes_with_a_warning_if_the_cluster_is_not_fenced() {
-    for (level, waits) in [(DATA_LEVEL_MAX, true), (DATA_LEVEL_4, false)] {
-        let ((temp_dir, to), cluster) = (directory(), cluster_at(level, NO_FAILURE, Duration::ZERO));
-        let (options, progress) = (Options { fence_wait_max: WAIT_MAX, ..options("one") }, Progress::default());
-        promote_standby(&temp_dir);
-        let started = Instant::now();
-        assert_has_all_keys(&temp_dir, &create(cluster, &to, &options, &progress).await.unwrap());
-        assert!(progress.report().message.contains("still accepted writes"), "{:?}", progress.report());
-        assert_eq!(started.elapsed() >= WAIT_MAX, waits);
-    }
+    let ((temp_dir, to), cluster) = (directory(), cluster(NO_FAILURE, Duration::ZERO));
+    let (options, progress) = (Options { fence_wait_max: WAIT_MAX, ..options("one") }, Progress::default());
+    promote_standby(&temp_dir);
+    let started = Instant::now();
+    assert_has_all_keys(&temp_dir, &create(cluster, &to, &options, &progress).await.unwrap());
+    assert!(progress.report().message.contains("still accepted writes"), "{:?}", progress.report());
+    assert!(started.elapsed() >= WAIT_MAX);
 }

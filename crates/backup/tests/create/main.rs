@@ -15,9 +15,8 @@ mod stores;
 use annulus_backup::{Error, Location, Manifest, Options, Progress, Retention, backups, create, export, verify};
 use annulus_redis::rdb::{File, Value};
 use bytes::Bytes;
-use dynamo::ring::DATA_LEVEL_4;
 use flate2::read::MultiGzDecoder;
-use memory::{KEYS, cluster, cluster_at};
+use memory::{KEYS, cluster};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::sync::atomic::Ordering::Relaxed;
@@ -145,36 +144,6 @@ async fn killed_backup_is_not_listed_and_is_resumed_by_the_next_attempt() {
     assert_eq!(modified("00001.rdb.gz"), first_written_at, "a complete file is not written again");
     let left: Vec<_> = std::fs::read_dir(temp_dir.path().join("one")).unwrap().collect();
     assert_eq!(left.len(), manifest.files.len() + 1, "{left:?}");
-}
-
-/// At data level 4, a backup registers with the cluster, which then retains the data that clients move between hash slots. Once the
-/// registration is dropped, the backup may miss such data.
-#[tokio::test]
-async fn backup_whose_registration_is_dropped_completes_with_a_warning() {
-    let (temp_dir, to) = directory();
-    let cluster = cluster_at(DATA_LEVEL_4, NO_FAILURE, Duration::from_millis(1));
-    let (backup_options, progress) = (options("one"), Progress::default());
-    let (ended, ()) = tokio::join!(create(cluster.clone(), &to, &backup_options, &progress), async {
-        while progress.report().keys == 0 {
-            tokio::task::yield_now().await;
-        }
-        // `number` is the only registration ID that the cluster renews. The backup's ID is 1, so its renewals now fail.
-        cluster.0.number.store(2, Relaxed);
-    });
-    let manifest = ended.unwrap();
-    assert_has_all_keys(&temp_dir, &manifest);
-    assert_eq!(manifest.registration, None);
-    assert!(progress.report().message.contains("may be missing"), "{}", progress.report().message);
-}
-
-#[tokio::test(start_paused = true)]
-async fn cluster_that_rejects_writes_is_still_backed_up() {
-    let (temp_dir, to) = directory();
-    let (cluster, progress) = (cluster_at(DATA_LEVEL_4, NO_FAILURE, Duration::ZERO), Progress::default());
-    // A registration ID of zero makes the cluster reject the write that registers the backup.
-    cluster.0.number.store(0, Relaxed);
-    assert_has_all_keys(&temp_dir, &create(cluster, &to, &options("one"), &progress).await.unwrap());
-    assert!(progress.report().message.contains("may be missing"), "{}", progress.report().message);
 }
 
 #[tokio::test]

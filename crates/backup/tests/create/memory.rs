@@ -8,7 +8,7 @@ use bytes::Bytes;
 use dynamo::hlc::Hlc;
 use dynamo::object::{Actor, Object, Payload, Value};
 use dynamo::preference::MemberIndex;
-use dynamo::ring::{DATA_LEVEL_MAX, Member, Placement, Ring, RingView};
+use dynamo::ring::{Member, Placement, Ring, RingView};
 use dynamo::token::{HashKey, Token, slot_tokens};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -35,15 +35,12 @@ pub(crate) struct Memory {
     /// For each export, the number of exports that were open when it started, including itself.
     pub(crate) exports: Mutex<Vec<usize>>,
     pub(crate) now_ms: AtomicU64,
-    /// The ID that `begin_backup` assigns to a backup. `renew_backup` returns `false` for any other ID. With zero, `begin_backup`
-    /// fails as if the disks were full.
-    pub(crate) number: AtomicU64,
     /// The confirmed snapshots, by replica and ID.
     pub(crate) snapshots: Mutex<BTreeSet<(u16, u64)>>,
     /// Snapshot steps that fail, each with its replica.
     pub(crate) failing: Mutex<Vec<(u16, SnapshotStep)>>,
-    /// For each node, the time that it needs for a snapshot. `None` stands for version 0.7.0, which has no holds.
-    pub(crate) take_times: Mutex<[Option<Duration>; 3]>,
+    /// For each node, the time that it needs for a snapshot.
+    pub(crate) take_times: Mutex<[Duration; 3]>,
     /// The flush times in the snapshots of node 0. The other nodes and the backup's process have not learned of them.
     pub(crate) flushed_until: Mutex<Vec<u64>>,
     /// Number of holds that the nodes have started.
@@ -120,11 +117,11 @@ impl Cluster for Shared {
         holds_writes: bool,
     ) -> Result<StepReply, String> {
         let take_time = self.0.take_times.lock()[usize::from(member.0)];
-        let mut reply = StepReply { supports_hold: take_time.is_some(), ..StepReply::default() };
+        let mut reply = StepReply { now_ms: self.now_ms(), ..StepReply::default() };
         if member.0 == 0 {
             reply.flushed_until.clone_from(&self.0.flushed_until.lock());
         }
-        if let Some(take_time) = take_time.filter(|_| holds_writes && step == SnapshotStep::Take) {
+        if holds_writes && step == SnapshotStep::Take {
             self.0.holds.fetch_add(1, Relaxed);
             reply.held = Duration::from_millis(90);
             tokio::time::sleep(take_time).await;
@@ -138,18 +135,6 @@ impl Cluster for Shared {
             _ => {}
         }
         Ok(reply)
-    }
-
-    async fn begin_backup(&self) -> Result<u64, String> {
-        Some(self.0.number.load(Relaxed)).filter(|number| *number > 0).ok_or_else(|| String::from("disk full"))
-    }
-
-    async fn renew_backup(&self, number: u64) -> Result<bool, String> {
-        Ok(number == self.0.number.load(Relaxed))
-    }
-
-    async fn end_backup(&self, _: u64) -> Result<(), String> {
-        Ok(())
     }
 
     async fn flush_times(&self) -> Vec<u64> {
@@ -172,11 +157,6 @@ pub(crate) fn object(writer: u64, value: &str) -> Object {
 /// Creates a cluster in which each key is on two of the three nodes, as if the third had been down. One export fails after
 /// `pages_left` pages have been served in total. If `pages_left` is negative, none fails.
 pub(crate) fn cluster(pages_left: i64, page_time: Duration) -> Arc<Shared> {
-    cluster_at(DATA_LEVEL_MAX, pages_left, page_time)
-}
-
-/// Creates the same cluster as `cluster`, at the given data level.
-pub(crate) fn cluster_at(level: u32, pages_left: i64, page_time: Duration) -> Arc<Shared> {
     let member = |index| Member {
         index: MemberIndex(index),
         incarnation: Uuid::from_u128(u128::from(index) + 1),
@@ -190,7 +170,6 @@ pub(crate) fn cluster_at(level: u32, pages_left: i64, page_time: Duration) -> Ar
     };
     let ring = Ring {
         cluster: Uuid::from_u128(7),
-        level,
         copy_bytes_per_second: 1 << 30,
         hash_key: HashKey([7; 16]),
         members: (0..3).map(member).collect(),
@@ -209,7 +188,7 @@ pub(crate) fn cluster_at(level: u32, pages_left: i64, page_time: Duration) -> Ar
     // Start the cluster's clock at the real time, because backups compare it with file modification times.
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis();
     let (pages_left, now_ms) = (AtomicI64::new(pages_left), AtomicU64::new(u64::try_from(now).unwrap()));
-    let (exports, number) = (Mutex::default(), AtomicU64::new(1));
+    let exports = Mutex::default();
     let (snapshots, failing, take_times, holds, changed_keys, exported_snapshots) = Default::default();
     Arc::new(Shared(Arc::new(Memory {
         view: Mutex::new(view),
@@ -219,7 +198,6 @@ pub(crate) fn cluster_at(level: u32, pages_left: i64, page_time: Duration) -> Ar
         page_time,
         exports,
         now_ms,
-        number,
         snapshots,
         failing,
         take_times,

@@ -28,7 +28,6 @@ pub fn create_ring(cluster: Uuid, hash_key: HashKey, desired: &DesiredRing) -> R
         cluster,
         epoch: 1,
         level: DATA_LEVEL,
-        created_at_level: Some(DATA_LEVEL),
         quorums: desired.quorums,
         copy_bytes_per_second: desired.copy_bytes_per_second,
         policy: desired.policy,

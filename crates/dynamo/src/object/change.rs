@@ -1,16 +1,9 @@
 //! Read-modify-write operations, each executed as a transaction on a single key.
-//!
-//! Nodes at data level 1 execute commutative operations, such as increments and additions to a set, on any replica and without a
-//! transaction. They use CRDTs: *tallies* hold each writer's increments of a counter, and *cells* hold set members and hash fields.
-//! A transaction uses the same CRDTs, because overwriting the object would discard the concurrent updates of those nodes.
-//! From data level 4, counters are overwritten like other strings.
 
-use super::legacy::cells::CellKind;
-use super::siblings::{CollectionExpiry, Object};
+use super::siblings::Object;
 use super::visible::{Kind, Visible, pack_string, parse_decimal};
 use super::{Actor, Payload, Value};
 use crate::hlc::Hlc;
-use crate::ring::{DATA_LEVEL_4, DATA_LEVEL_MARKED_OVERWRITES};
 use bytes::{Bytes, BytesMut};
 
 /// A read-modify-write operation on one key.
@@ -21,35 +14,9 @@ pub enum Change {
         /// The increment.
         by: i64,
     },
-    /// Adds members to a set. Returns the number of new members.
+    /// Adds members to a set in the format of data level 1. Returns the number of new members. Only the previous release sends this,
+    /// for its index of scripts.
     AddMembers(Vec<Bytes>),
-    /// Removes members from a set. Returns the number removed.
-    RemoveMembers(Vec<Bytes>),
-    /// Removes members from a set, only if all of them exist. Returns the number removed. Only version 0.2.0 sends this.
-    TakeMembers(Vec<Bytes>),
-    /// Sets fields of a hash. Returns the number of new fields.
-    SetFields(Vec<(Bytes, Bytes)>),
-    /// Removes fields from a hash. Returns the number removed.
-    RemoveFields(Vec<Bytes>),
-    /// Removes fields from a hash, only if all of them have the given values. `None` expects a missing field. Returns 1 if all
-    /// matched. Only version 0.2.0 sends this.
-    TakeFields(Vec<(Bytes, Option<Bytes>)>),
-    /// Increments a field of a hash; a missing field counts as zero. Returns the new value.
-    IncrementField {
-        /// Name of the field.
-        field: Bytes,
-        /// The increment.
-        by: i64,
-    },
-    /// Sets a field, only if it has the expected value. Returns 1 if it was set. Only version 0.2.0 sends this.
-    ReplaceField {
-        /// Name of the field.
-        field: Bytes,
-        /// The expected value; `None` expects a missing field.
-        expected: Option<Bytes>,
-        /// The new value.
-        value: Bytes,
-    },
     /// Changes the key's expiry. If `read` is set, returns the key's string. Otherwise, returns 1 if the expiry was changed.
     Expire {
         /// The new expiry, in milliseconds since 1970; `None` means never. A time in the past deletes the key.
@@ -152,9 +119,6 @@ pub enum Refusal {
     /// The value to increment is not an integer.
     #[error("the value is not an integer or out of range")]
     NotInteger,
-    /// The field to increment is not an integer.
-    #[error("the field's value is not an integer")]
-    FieldNotInteger,
     /// The result would overflow.
     #[error("increment or decrement would overflow")]
     Overflow,
@@ -168,7 +132,7 @@ pub enum Refusal {
     },
 }
 
-/// The context of a write: its actor, its time and the data level.
+/// The context of a write: its actor and its time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WriteContext {
     /// The writer's identity in the object's version vector. See [`Object::put`].
@@ -177,16 +141,13 @@ pub struct WriteContext {
     pub timestamp: Hlc,
     /// The current time for deciding what has expired, in milliseconds since 1970.
     pub now_ms: u64,
-    /// The data level, which limits the formats that may be written: see [`Ring::level`](crate::ring::Ring::level).
-    pub level: u32,
 }
 
 impl WriteContext {
     /// Returns the value with which this write overwrites a key.
     #[must_use]
     pub fn value(self, payload: Payload, expires_at_ms: Option<u64>) -> Value {
-        let is_overwrite = self.level >= DATA_LEVEL_MARKED_OVERWRITES;
-        Value { timestamp: self.timestamp, expires_at_ms, payload, is_overwrite }
+        Value { timestamp: self.timestamp, expires_at_ms, payload, is_overwrite: true }
     }
 }
 
@@ -196,20 +157,7 @@ impl Change {
     pub fn bytes(&self) -> usize {
         match self {
             Self::Increment { .. } | Self::Expire { .. } => 0,
-            Self::AddMembers(names)
-            | Self::RemoveMembers(names)
-            | Self::TakeMembers(names)
-            | Self::RemoveFields(names) => names.iter().map(Bytes::len).sum(),
-            Self::SetFields(fields) => fields.iter().map(|(field, value)| field.len() + value.len()).sum(),
-            Self::TakeFields(fields) => {
-                let bytes =
-                    |(field, value): &(Bytes, Option<Bytes>)| field.len() + value.as_ref().map_or(0, Bytes::len);
-                fields.iter().map(bytes).sum()
-            }
-            Self::IncrementField { field, .. } => field.len(),
-            Self::ReplaceField { field, expected, value } => {
-                field.len() + expected.as_ref().map_or(0, Bytes::len) + value.len()
-            }
+            Self::AddMembers(names) => names.iter().map(Bytes::len).sum(),
             Self::Replace { bytes, .. } => bytes.as_ref().map_or(0, Bytes::len),
             Self::Append(bytes) => bytes.len(),
             Self::SetRange { bytes, .. } if bytes.is_empty() => 0,
@@ -235,41 +183,7 @@ impl Object {
     fn try_change(&self, change: &Change, write: WriteContext) -> Result<(Option<Self>, Outcome), Refusal> {
         match change {
             Change::Increment { by: delta } => self.increment(*delta, write),
-            Change::AddMembers(members) => {
-                let cells = members.iter().map(|member| (member, Bytes::new()));
-                self.put_cells(Kind::Set, cells.collect(), write)
-            }
-            Change::SetFields(fields) => {
-                let cells = fields.iter().map(|(field, value)| (field, value.clone()));
-                self.put_cells(Kind::Hash, cells.collect(), write)
-            }
-            Change::RemoveMembers(members) => self.remove_cells(Kind::Set, members, write),
-            Change::TakeMembers(members) => {
-                let set = self.visible_as(Kind::Set, write.now_ms)?;
-                if !set.is_some_and(|set| members.iter().all(|member| set.has_member(member))) {
-                    return Ok((None, Outcome::Number(0)));
-                }
-                self.remove_cells(Kind::Set, members, write)
-            }
-            Change::TakeFields(fields) => {
-                let hash = self.visible_as(Kind::Hash, write.now_ms)?;
-                if fields.iter().any(|(field, value)| hash.and_then(|hash| hash.field(field)) != *value) {
-                    return Ok((None, Outcome::Number(0)));
-                }
-                let names: Vec<Bytes> = fields.iter().map(|(field, _)| field.clone()).collect();
-                let (changed, _) = self.remove_cells(Kind::Hash, &names, write)?;
-                Ok((changed, Outcome::Number(1)))
-            }
-            Change::RemoveFields(fields) => self.remove_cells(Kind::Hash, fields, write),
-            Change::IncrementField { field, by: delta } => self.increment_field(field, *delta, write),
-            Change::ReplaceField { field, expected, value } => {
-                let hash = self.visible_as(Kind::Hash, write.now_ms)?;
-                if hash.and_then(|hash| hash.field(field)) != *expected {
-                    return Ok((None, Outcome::Number(0)));
-                }
-                let (changed, _) = self.put_cells(Kind::Hash, vec![(field, value.clone())], write)?;
-                Ok((changed, Outcome::Number(1)))
-            }
+            Change::AddMembers(members) => self.add_members(members, write),
             Change::Expire { at_ms, only, read } => self.expire(*at_ms, *only, *read, write),
             Change::Replace { bytes, expiry, only, read } => {
                 self.replace(bytes.as_ref(), *expiry, only, *read, write)
@@ -298,20 +212,16 @@ impl Object {
         }
     }
 
-    /// Returns the visible value, if any. Fails if it has another type.
-    pub(super) fn visible_as(&self, kind: Kind, now_ms: u64) -> Result<Option<Visible<'_>>, Refusal> {
-        let needs_cells = matches!(kind, Kind::Set | Kind::Hash);
+    /// Returns the visible string, if any. Fails if the key has another type.
+    fn visible_string(&self, now_ms: u64) -> Result<Option<Visible<'_>>, Refusal> {
         match self.visible(now_ms) {
-            // Also refuse a set or hash that is stored as a single value, such as the root of a B-tree: new cells would hide it.
-            Some(visible) if visible.kind != kind || visible.is_single_value == needs_cells => {
-                Err(Refusal::WrongKind)
-            }
+            Some(visible) if visible.kind != Kind::String => Err(Refusal::WrongKind),
             visible => Ok(visible),
         }
     }
 
     fn current_string(&self, now_ms: u64) -> Result<Bytes, Refusal> {
-        Ok(self.visible_as(Kind::String, now_ms)?.map(|visible| visible.string()).unwrap_or_default())
+        Ok(self.visible_string(now_ms)?.map(|visible| visible.string()).unwrap_or_default())
     }
 
     /// Overwrites the string, keeping its expiry.
@@ -324,63 +234,13 @@ impl Object {
         Ok((Some(self.overwrite(write.actor, value)), Outcome::Number(new_length)))
     }
 
-    /// Returns a copy of the object that is ready for an update of type `kind`. Expired data is removed, and so is the data of other
-    /// types, which concurrent writes may have left.
-    pub(super) fn prepare_update(&self, kind: Kind, now_ms: u64) -> Self {
-        let mut object = self.clone();
-        // The sibling with the latest timestamp.
-        let winner = self.winner();
-        // `string_expired` and `cells_expired` are `Some` if that data has expired. Each holds a write timestamp and the expiry time.
-        // For cells, the timestamp is just after the write that set the expiry, so that `discard_before` also discards that write.
-        let string_expired = winner
-            .filter(|value| value.has_expired_at(now_ms))
-            .and_then(|value| Some((value.timestamp, value.effective_expiry_ms()?)));
-        let cells_expired = self
-            .collection_expiry
-            .filter(|collection_expiry| collection_expiry.at_ms.is_some_and(|at_ms| at_ms <= now_ms))
-            .and_then(|collection_expiry| {
-                Some((Hlc(collection_expiry.timestamp.0.saturating_add(1)), collection_expiry.at_ms?))
-            });
-        if kind != Kind::String || string_expired.is_some() {
-            object.tallies.clear();
-            for entry in &mut object.entries {
-                entry.values.clear();
-            }
-        }
-        object.cells.remove_all(|cell| {
-            let is_of_kind = match kind {
-                Kind::Set => cell.kind == CellKind::Member,
-                Kind::Hash => cell.kind == CellKind::Field,
-                _ => false,
-            };
-            !is_of_kind || cells_expired.is_some()
-        });
-        // Discard only the data that was written before the expiry time. This cutoff is the same on every replica. A cutoff at the
-        // current time could discard an update that another replica has made since the key expired.
-        for (timestamp, at_ms) in [string_expired, cells_expired].into_iter().flatten() {
-            object.discard_before(timestamp.max(Hlc::from_wall(at_ms)));
-        }
-        if cells_expired.is_some() || kind == Kind::String {
-            object.collection_expiry = None;
-        }
-        object
-    }
-
     fn increment(&self, delta: i64, write: WriteContext) -> Result<(Option<Self>, Outcome), Refusal> {
-        let before = self.visible_as(Kind::String, write.now_ms)?;
+        let before = self.visible_string(write.now_ms)?;
         let before =
             before.map_or(Some(0), |visible| parse_decimal(&visible.string())).ok_or(Refusal::NotInteger)?;
         let after = before.checked_add(delta).ok_or(Refusal::Overflow)?;
-        if write.level >= DATA_LEVEL_4 {
-            let (object, _) = self.overwrite_string(after.to_string().into_bytes(), write)?;
-            return Ok((object, Outcome::Number(after)));
-        }
-        // Use a tally, so that concurrent increments by nodes at data level 1 are not lost.
-        let mut object = self.prepare_update(Kind::String, write.now_ms);
-        // The timestamp of the last write that replaced the whole key. Older increments no longer count.
-        let replaced_at = object.replaced_at;
-        object.tallies.add(write.actor, write.timestamp, delta, replaced_at);
-        Ok((Some(object), Outcome::Number(after)))
+        let (object, _) = self.overwrite_string(after.to_string().into_bytes(), write)?;
+        Ok((object, Outcome::Number(after)))
     }
 
     fn expire(
@@ -390,8 +250,7 @@ impl Object {
         returns_string: bool,
         write: WriteContext,
     ) -> Result<(Option<Self>, Outcome), Refusal> {
-        let visible =
-            if returns_string { self.visible_as(Kind::String, write.now_ms)? } else { self.visible(write.now_ms) };
+        let visible = if returns_string { self.visible_string(write.now_ms)? } else { self.visible(write.now_ms) };
         let outcome = |changed: bool| match (returns_string, &visible) {
             (false, _) => Outcome::Number(i64::from(changed)),
             (true, visible) => Outcome::Replaced {
@@ -409,37 +268,32 @@ impl Object {
             let value = write.value(Payload::Tombstone, None);
             return Ok((Some(self.overwrite(write.actor, value)), outcome(true)));
         }
-        // A collection that is stored as a single value keeps its expiry in that value, as a string does.
-        let kind = if visible.is_single_value { Kind::String } else { visible.kind };
-        let mut object = self.prepare_update(kind, write.now_ms);
-        if kind == Kind::String {
-            // Keep the value's original timestamp, so that a concurrent write is later and wins. The tallies that were added to the
-            // value still apply.
-            let base = self.winner().filter(|value| value.is_live_at(write.now_ms));
-            let value = match base {
-                Some(base) => Value { expires_at_ms: at_ms, ..base.clone() },
-                // The counter consists only of tallies. Add a zero value to carry the expiry.
-                None => Value {
-                    timestamp: object.replaced_at,
-                    ..write.value(Payload::Bytes(Bytes::from_static(b"0")), at_ms)
-                },
-            };
-            // No client has merged the other siblings, so they stay, and get the same expiry.
-            let is_other =
-                |other: &&Value| other.is_live_at(write.now_ms) && base.is_some_and(|base| base != *other);
-            let others = self.current_siblings().filter(is_other);
-            let mut values: Vec<_> = others.map(|other| Value { expires_at_ms: at_ms, ..other.clone() }).collect();
-            values.push(value);
-            values.sort_by_key(|value| value.timestamp);
-            for entry in &mut object.entries {
-                entry.values.clear();
-            }
-            for value in values {
-                object.record_event(write.actor, write.timestamp).values.insert(0, value);
-            }
-        } else {
-            object.record_event(write.actor, write.timestamp);
-            object.collection_expiry = Some(CollectionExpiry { timestamp: write.timestamp, at_ms });
+        if !visible.is_single_value {
+            return Ok((Some(self.expire_cells(visible.kind, at_ms, write)), outcome(true)));
+        }
+        let mut object = self.prepare_update(Kind::String, write.now_ms);
+        // Keep the value's original timestamp, so that a concurrent write is later and wins. The tallies that were added to the
+        // value still apply.
+        let base = self.winner().filter(|value| value.is_live_at(write.now_ms));
+        let value = match base {
+            Some(base) => Value { expires_at_ms: at_ms, ..base.clone() },
+            // The counter consists only of tallies. Add a zero value to carry the expiry.
+            None => Value {
+                timestamp: object.replaced_at,
+                ..write.value(Payload::Bytes(Bytes::from_static(b"0")), at_ms)
+            },
+        };
+        // No client has merged the other siblings, so they stay, and get the same expiry.
+        let is_other = |other: &&Value| other.is_live_at(write.now_ms) && base.is_some_and(|base| base != *other);
+        let others = self.current_siblings().filter(is_other);
+        let mut values: Vec<_> = others.map(|other| Value { expires_at_ms: at_ms, ..other.clone() }).collect();
+        values.push(value);
+        values.sort_by_key(|value| value.timestamp);
+        for entry in &mut object.entries {
+            entry.values.clear();
+        }
+        for value in values {
+            object.record_event(write.actor, write.timestamp).values.insert(0, value);
         }
         Ok((Some(object), outcome(true)))
     }
@@ -453,8 +307,7 @@ impl Object {
         write: WriteContext,
     ) -> Result<(Option<Self>, Outcome), Refusal> {
         let needs_string = returns_string || matches!(condition, Condition::Equal(_) | Condition::Different(_));
-        let visible =
-            if needs_string { self.visible_as(Kind::String, write.now_ms)? } else { self.visible(write.now_ms) };
+        let visible = if needs_string { self.visible_string(write.now_ms)? } else { self.visible(write.now_ms) };
         let before = visible.filter(|visible| visible.kind == Kind::String).map(|visible| visible.string());
         let done = match condition {
             // A plain delete writes a tombstone even if the key is missing, because an unreachable replica may have a value.

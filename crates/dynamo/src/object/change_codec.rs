@@ -7,20 +7,20 @@
 //! bytes     = length:varint  bytes
 //! optional  = 0 (absent)  |  1 (present)  value
 //! ```
+//!
+//! The kinds 2 to 6, 11 and 12 of a change, and the refusal 2, are reserved.
 
 use super::change::{Change, Condition, Expiry, ExpiryCondition, Outcome, Refusal};
 use super::codec::{CodecError, Reader, VERSION, put_bytes, put_varint};
-use super::structure_codec::{unzigzag, zigzag};
+use super::old::{unzigzag, zigzag};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 /// Maximum number of payload bytes to preallocate.
 const PREALLOCATION_BYTES_MAX: usize = 64 << 10;
 /// Bytes to preallocate in addition to the payload, for the version, the kind and the lengths.
 const OVERHEAD_BYTES: usize = 32;
-/// Minimum encoded size of a set member or a field name. `read_vec` uses such a size to reject an impossible element count.
+/// Minimum encoded size of a set member. `read_vec` uses such a size to reject an impossible element count.
 const NAME_BYTES_MIN: usize = 1;
-/// Minimum encoded size of a hash field with its value.
-const FIELD_BYTES_MIN: usize = 2;
 
 impl Change {
     /// Encodes the change.
@@ -34,37 +34,10 @@ impl Change {
                 out.put_u8(0);
                 put_varint(&mut out, zigzag(*by));
             }
-            Self::AddMembers(names) => put_kind_and_names(&mut out, 1, names),
-            Self::RemoveMembers(names) => put_kind_and_names(&mut out, 2, names),
-            // The `Take` variants remove all of the given elements or none.
-            Self::TakeMembers(names) => put_kind_and_names(&mut out, 11, names),
-            Self::TakeFields(fields) => {
-                out.put_u8(12);
-                put_varint(&mut out, fields.len() as u64);
-                for (field, value) in fields {
-                    put_bytes(&mut out, field);
-                    put_optional_bytes(&mut out, value.as_ref());
-                }
-            }
-            Self::SetFields(fields) => {
-                out.put_u8(3);
-                put_varint(&mut out, fields.len() as u64);
-                for (field, value) in fields {
-                    put_bytes(&mut out, field);
-                    put_bytes(&mut out, value);
-                }
-            }
-            Self::RemoveFields(names) => put_kind_and_names(&mut out, 4, names),
-            Self::IncrementField { field, by } => {
-                out.put_u8(5);
-                put_bytes(&mut out, field);
-                put_varint(&mut out, zigzag(*by));
-            }
-            Self::ReplaceField { field, expected, value } => {
-                out.put_u8(6);
-                put_bytes(&mut out, field);
-                put_optional_bytes(&mut out, expected.as_ref());
-                put_bytes(&mut out, value);
+            Self::AddMembers(names) => {
+                out.put_u8(1);
+                put_varint(&mut out, names.len() as u64);
+                names.iter().for_each(|name| put_bytes(&mut out, name));
             }
             // Here and in `Replace`, `only` is the precondition, and `read` is whether to return the key's previous string.
             Self::Expire { at_ms, only, read } => {
@@ -106,18 +79,7 @@ impl Change {
         reader.version()?;
         let change = match reader.byte()? {
             0 => Self::Increment { by: unzigzag(reader.varint()?) },
-            1 => Self::AddMembers(read_names(&mut reader)?),
-            2 => Self::RemoveMembers(read_names(&mut reader)?),
-            3 => {
-                Self::SetFields(reader.read_vec(FIELD_BYTES_MIN, |reader| Ok((reader.bytes()?, reader.bytes()?)))?)
-            }
-            4 => Self::RemoveFields(read_names(&mut reader)?),
-            5 => Self::IncrementField { field: reader.bytes()?, by: unzigzag(reader.varint()?) },
-            6 => Self::ReplaceField {
-                field: reader.bytes()?,
-                expected: read_optional_bytes(&mut reader)?,
-                value: reader.bytes()?,
-            },
+            1 => Self::AddMembers(reader.read_vec(NAME_BYTES_MIN, Reader::bytes)?),
             7 => Self::Expire {
                 at_ms: read_optional_number(&mut reader)?,
                 only: decode_expiry_condition(reader.byte()?)?,
@@ -135,10 +97,6 @@ impl Change {
                 read: reader.flag()?,
             },
             9 => Self::Append(reader.bytes()?),
-            11 => Self::TakeMembers(read_names(&mut reader)?),
-            12 => Self::TakeFields(
-                reader.read_vec(FIELD_BYTES_MIN, |reader| Ok((reader.bytes()?, read_optional_bytes(reader)?)))?,
-            ),
             10 => Self::SetRange { offset: reader.varint()?, bytes: reader.bytes()? },
             _ => return Err(CodecError::NotCanonical),
         };
@@ -170,7 +128,6 @@ impl Outcome {
                 match refusal {
                     Refusal::WrongKind => out.put_u8(0),
                     Refusal::NotInteger => out.put_u8(1),
-                    Refusal::FieldNotInteger => out.put_u8(2),
                     Refusal::Overflow => out.put_u8(3),
                     Refusal::TooLarge { bytes, bytes_max } => {
                         out.put_u8(4);
@@ -200,7 +157,6 @@ impl Outcome {
             2 => Self::Refused(match reader.byte()? {
                 0 => Refusal::WrongKind,
                 1 => Refusal::NotInteger,
-                2 => Refusal::FieldNotInteger,
                 3 => Refusal::Overflow,
                 4 => Refusal::TooLarge { bytes: reader.varint()?, bytes_max: reader.varint()? },
                 _ => return Err(CodecError::NotCanonical),
@@ -210,18 +166,6 @@ impl Outcome {
         reader.end()?;
         Ok(outcome)
     }
-}
-
-fn put_kind_and_names(out: &mut BytesMut, kind: u8, names: &[Bytes]) {
-    out.put_u8(kind);
-    put_varint(out, names.len() as u64);
-    for name in names {
-        put_bytes(out, name);
-    }
-}
-
-fn read_names<B: Buf>(reader: &mut Reader<B>) -> Result<Vec<Bytes>, CodecError> {
-    reader.read_vec(NAME_BYTES_MIN, Reader::bytes)
 }
 
 fn put_optional_number(out: &mut BytesMut, number: Option<u64>) {

@@ -7,13 +7,13 @@
 //!
 //! ```text
 //! object   = version:u8 (1)  entries:varint  entry*              entries ascending by actor, no duplicates
-//!          | version:u8 (2)  entries:varint  entry*  structure   only if it has a structure: see `structure_codec.rs`
+//!          | version:u8 (2)  entries:varint  entry*  structure   only if it has a structure: see `old/codec.rs`
 //! entry    = actor  counter:varint (≥ 1)  values:varint (≤ counter)  value*
 //!                                            values newest first: from the writes numbered counter, counter − 1, …
 //! actor    = incarnation:u64 little endian  birth:varint
 //! value    = flags:u8  timestamp:u64 little endian  [expires_at_ms:varint]  [length:varint  bytes]
 //!            flags bit 0: a tombstone, without length and bytes; bit 1: expires_at_ms is present;
-//!            bit 2, from data level 6: an overwrite; other bits zero
+//!            bit 2: an overwrite; other bits zero
 //! context  = nothing, if empty; else version:u8 (1)  actors:varint  (actor  counter:varint)*    ascending by actor
 //! varint   = unsigned LEB128: 7 bits per byte, lowest first, top bit set if more follow; shortest form only
 //! ```
@@ -32,7 +32,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 /// First byte of an encoded object without a structure, and of an encoded context. Paxos messages start with the same byte, as do
 /// read-modify-write operations (`Change`) and their results (`Outcome`).
 pub(crate) const VERSION: u8 = 1;
-/// First byte of an encoded object with a structure, such as a counter, a set or a hash in the legacy formats.
+/// First byte of an encoded object with a structure.
 const VERSION_STRUCTURED: u8 = 2;
 
 // The bits in the flags of a value.

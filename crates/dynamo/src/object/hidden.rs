@@ -2,8 +2,8 @@
 //! write has a later timestamp. The later write may be a deletion, or its value may have expired. A key can
 //! therefore exist without being [visible](Object::visible).
 
-use super::visible::{is_collection, pack_string};
-use super::{Kind, Object, Payload, Value};
+use super::visible::is_collection;
+use super::{Object, Payload, Value};
 
 impl Object {
     /// Returns the hidden siblings, in no particular order. An overwrite that has lost is not among them.
@@ -35,19 +35,6 @@ impl Object {
         });
         Some(values)
     }
-
-    /// Returns the visible string of an object from an old data level, with the increments that are stored outside its siblings. For
-    /// gets and for copies, it takes the place of the latest sibling.
-    #[must_use]
-    pub fn incremented_string(&self, now_ms: u64) -> Option<Value> {
-        let visible = self.visible(now_ms).filter(|visible| !self.is_plain() && visible.kind == Kind::String)?;
-        Some(Value {
-            timestamp: self.max_timestamp().unwrap_or_default(),
-            expires_at_ms: visible.expires_at_ms,
-            payload: Payload::Bytes(pack_string(visible.string())),
-            is_overwrite: false,
-        })
-    }
 }
 
 fn is_live_string(value: &Value, now_ms: u64) -> bool {
@@ -56,7 +43,7 @@ fn is_live_string(value: &Value, now_ms: u64) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{Actor, Context, pack_tree};
+    use super::super::{Actor, Context, Kind, pack_tree};
     use super::*;
     use crate::hlc::Hlc;
 

@@ -8,7 +8,7 @@
 //!
 //! [`Object::show`] returns the siblings and their context. [`Object::visible`] returns the one value that Redis commands see, and
 //! [`Object::change`] modifies it. An object from an old data level can also hold counter increments, set members and hash fields
-//! outside its siblings: see the module `legacy`.
+//! outside its siblings: see the module `old`.
 //!
 //! * Preguiça, Baquero, Almeida, Fonte, Gonçalves, "Dotted Version Vectors: Efficient Causality Tracking for Distributed
 //!   Key-Value Stores" (2012): keeps the dot separate from the version vector. Concurrent writes through one server can then be
@@ -23,12 +23,11 @@ mod change_codec;
 mod codec;
 mod context;
 mod hidden;
-mod legacy;
+mod old;
 mod prune;
 mod shown;
 mod sibling_limits;
 mod siblings;
-mod structure_codec;
 mod visible;
 
 pub use change::{Change, Condition, Expiry, ExpiryCondition, Outcome, Refusal, WriteContext};
@@ -122,8 +121,7 @@ pub struct Value {
     /// Bytes or a tombstone. A tombstone with an expiry is what remains of a value that was [shrunk](Object::shrunk).
     pub payload: Payload,
     /// Whether the writer meant to replace every earlier value, as Redis commands do, and not just the values of a context. Such a
-    /// value is obsolete if a later overwrite is its sibling. Never set below
-    /// [`DATA_LEVEL_MARKED_OVERWRITES`](crate::ring::DATA_LEVEL_MARKED_OVERWRITES).
+    /// value is obsolete if a later overwrite is its sibling. Values that were written below data level 6 lack this mark.
     pub is_overwrite: bool,
 }
 

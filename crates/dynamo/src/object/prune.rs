@@ -40,7 +40,7 @@ impl Object {
         self
     }
 
-    /// Returns only the events of transactions, to be merged into copies that have the rest. An object in the legacy format stays
+    /// Returns only the events of transactions, to be merged into copies that have the rest. An object with old parts stays
     /// whole, because a merge would take its missing cells for removed.
     #[must_use]
     pub fn only_transactional(mut self) -> Self {
@@ -51,18 +51,18 @@ impl Object {
     }
 
     /// Returns the number of obsolete entries, plus the number of tallies that predate the key's last overwrite (`replaced_at`). A
-    /// *tally* is the sum of one actor's increments, such as `INCR`, in the legacy format.
+    /// *tally* is the sum of one actor's increments, such as `INCR`, below data level 4.
     #[must_use]
     pub fn obsolete_entries(&self) -> usize {
         let replaced = self.entries.iter().filter(|entry| entry.values.is_empty()).count();
-        replaced + self.tallies.0.iter().filter(|tally| tally.latest.timestamp < self.replaced_at).count()
+        replaced + self.old().obsolete_tallies(self.replaced_at)
     }
 
     /// Returns whether obsolete entries may be pruned. They must stay if the object has no values. They must also stay if the
-    /// object has *cells* (set members or hash fields in the legacy format), because cells refer to the events of entries without
+    /// object has *cells* (set members or hash fields of data level 1), because cells refer to the events of entries without
     /// values.
     fn can_prune(&self) -> bool {
-        self.cells.is_empty() && self.entries.iter().any(|entry| !entry.values.is_empty())
+        !self.old().has_cells() && self.entries.iter().any(|entry| !entry.values.is_empty())
     }
 
     /// Returns the actors and counters of up to `actors_max` obsolete entries, except for the claim and the newest actor of each replica.
@@ -110,7 +110,7 @@ impl Object {
         };
         let kept = self.entries.iter().enumerate().filter(|(at, entry)| !is_pruned(*at, entry));
         let mut object = Self { entries: kept.map(|(_, entry)| entry.clone()).collect(), ..self.clone() };
-        object.tallies.0.retain(|tally| tally.latest.timestamp >= self.replaced_at);
+        object.update_old(|old| old.prune(self.replaced_at));
         object
     }
 }

@@ -3,12 +3,8 @@
 //! Each write is an *event*, identified by a *dot*: an *actor* (the writer) and that actor's counter. An actor consists of a node's
 //! incarnation and a *birth* number, which the node renews if it may have lost its state for the key. A *context* is a version vector:
 //! it *covers* the events that a reader has seen. *Siblings* are concurrent values.
-//!
-//! Old data levels store counters, sets and hashes outside the siblings, as CRDTs: *tallies* are a counter's increments, and *cells*
-//! are set members and hash fields.
 
-use super::legacy::cells::Cells;
-use super::legacy::tally::Tallies;
+use super::old::Old;
 use super::{Actor, Context, Dot, Payload, Value};
 use crate::hlc::Hlc;
 use smallvec::SmallVec;
@@ -25,21 +21,8 @@ pub struct Object {
     /// Timestamp of the newest write that replaced the whole key. Older increments and cell values are discarded, whether or not
     /// a context covers them. Never earlier than a sibling's timestamp.
     pub(super) replaced_at: Hlc,
-    /// The increments, if the key is a counter.
-    pub(super) tallies: Tallies,
-    /// Members of the set and fields of the hash.
-    pub(super) cells: Cells,
-    /// The expiry of the set or hash. A string's expiry is part of its value.
-    pub(super) collection_expiry: Option<CollectionExpiry>,
-}
-
-/// The expiry of a set or hash. In a merge, the most recently set one wins.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(super) struct CollectionExpiry {
-    /// When the expiry was set.
-    pub timestamp: Hlc,
-    /// In milliseconds since 1970; `None` means never.
-    pub at_ms: Option<u64>,
+    /// The counter, set or hash that an early data level has stored outside the siblings.
+    pub(super) old: Option<Box<Old>>,
 }
 
 /// A version vector entry: events 1 to `counter` of one actor have been seen. A write that replaces one of these events also
@@ -60,7 +43,7 @@ impl Object {
     /// Returns whether the object has no state at all, not even a tombstone.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.entries.is_empty() && self.tallies.is_empty() && self.cells.is_empty()
+        self.entries.is_empty() && !self.old().has_data()
     }
 
     /// Returns the context of all seen events. A put with this context replaces all siblings.
@@ -74,18 +57,11 @@ impl Object {
         self.entries.iter().map(|entry| (entry.actor, entry.counter))
     }
 
-    /// Returns the number of the actor's events that have been seen.
+    /// Returns the number of the actor's events that have been seen. Every change by the actor increases it.
     #[must_use]
     pub fn counter_of(&self, actor: Actor) -> u64 {
         let entry = self.entries.binary_search_by_key(&actor, |entry| entry.actor);
         entry.map_or(0, |at| self.entries[at].counter)
-    }
-
-    /// Returns the actor's event counter and the time of its last increment. Every change by the actor increases this pair, and
-    /// the pair never decreases.
-    #[must_use]
-    pub fn progress_of(&self, actor: Actor) -> (u64, Hlc) {
-        (self.counter_of(actor), self.tallies.last_increment_at(actor))
     }
 
     /// Returns the concurrent values with their dots, including tombstones and expired values.
@@ -140,10 +116,7 @@ impl Object {
     #[must_use]
     pub fn put(&self, actor: Actor, context: &Context, value: Value) -> Self {
         let mut object = self.with_context(context);
-        object.tallies.clear();
-        for cell in &mut object.cells.0 {
-            cell.tallies.clear();
-        }
+        object.update_old(Old::clear_increments);
         object.discard_before(value.timestamp);
         object.record_event(actor, value.timestamp).values.insert(0, value);
         object
@@ -213,9 +186,7 @@ impl Object {
     pub(super) fn discard_before(&mut self, replaced_at: Hlc) {
         self.replaced_at = self.replaced_at.max(replaced_at);
         let replaced_at = self.replaced_at;
-        self.cells.discard_before(replaced_at);
-        self.collection_expiry =
-            self.collection_expiry.filter(|collection_expiry| collection_expiry.timestamp >= replaced_at);
+        self.update_old(|old| old.discard_before(replaced_at));
     }
 
     /// Calls [`put`](Object::put) with the object's own context, which replaces all known values (last write wins).
@@ -228,7 +199,7 @@ impl Object {
             |&Entry { actor, counter, .. }: &Entry| Entry { actor, counter, values: Values::new() };
         let entries = self.entries.iter().map(without_values);
         let replaced_at = self.replaced_at.max(value.timestamp);
-        let mut object = Self { entries: entries.collect(), replaced_at, ..Self::default() };
+        let mut object = Self { entries: entries.collect(), replaced_at, old: None };
         object.record_event(actor, value.timestamp).values.push(value);
         object
     }
@@ -252,11 +223,9 @@ impl Object {
         }
         entries.extend(ours.cloned());
         entries.extend(theirs.cloned());
-        let mut merged = Self { entries, replaced_at: self.replaced_at.max(other.replaced_at), ..Self::default() };
+        let mut merged = Self { entries, replaced_at: self.replaced_at.max(other.replaced_at), old: None };
         if !(self.is_plain() && other.is_plain()) {
-            merged.tallies = self.tallies.merge(&other.tallies);
-            merged.cells = self.cells.merge(&other.cells, &self.context(), &other.context());
-            merged.collection_expiry = self.collection_expiry.max(other.collection_expiry);
+            merged.old = Old::merge(self, other);
             merged.discard_before(merged.replaced_at);
         }
         merged
@@ -265,7 +234,7 @@ impl Object {
     /// Returns whether the object has only siblings: no increments, members, fields or collection expiry.
     #[must_use]
     pub fn is_plain(&self) -> bool {
-        self.tallies.is_empty() && self.cells.is_empty() && self.collection_expiry.is_none()
+        self.old.is_none()
     }
 
     /// Returns the actor that the node with this incarnation should reuse for its next write: the trusted one with the highest
@@ -300,12 +269,10 @@ impl Object {
         self.actors().any(Actor::is_transactional)
     }
 
-    /// Returns the actors that have written the object, in descending order, followed by those that have incremented it. May
-    /// contain duplicates.
+    /// Returns the actors that have written the object, in descending order, followed by those that have incremented it below data
+    /// level 4. May contain duplicates.
     fn actors(&self) -> impl Iterator<Item = Actor> {
-        let entries = self.entries.iter().rev().map(|entry| entry.actor);
-        let tallies = self.cells.0.iter().map(|cell| &cell.tallies).chain([&self.tallies]);
-        entries.chain(tallies.flat_map(|tallies| tallies.0.iter().map(|tally| tally.actor)))
+        self.entries.iter().rev().map(|entry| entry.actor).chain(self.old().actors())
     }
 
     /// Returns whether the winning value comes from a plain (non-transactional) write. Unlike the result of a transaction, such a
@@ -328,13 +295,11 @@ impl Object {
     #[must_use]
     pub fn backdated(mut self, actor: Actor, input: &Self, earliest: Hlc) -> Self {
         let timestamp = earliest.max(input.max_timestamp().unwrap_or_default().next());
-        let collection_expiry = self.collection_expiry.map(|collection_expiry| collection_expiry.timestamp);
-        let newest_crdt_timestamp = self.tallies.newest().max(self.cells.max_timestamp()).max(collection_expiry);
         let replaces_whole_key = self.sibling_count() == 1
             && self.counter_of(actor) > input.counter_of(actor)
-            && newest_crdt_timestamp < Some(timestamp)
+            && self.old().max_timestamp() < Some(timestamp)
             // Do not backdate the result of an EXPIRE that has kept a counter's tallies. The new `replaced_at` would discard them.
-            && self.tallies.total(self.replaced_at).is_none();
+            && !self.old().has_increments(self.replaced_at);
         let own = self.entries.iter_mut().find(|entry| entry.actor == actor && replaces_whole_key);
         if let Some(value) = own.and_then(|entry| entry.values.first_mut()) {
             value.timestamp = timestamp;
@@ -346,11 +311,7 @@ impl Object {
     /// Returns the latest timestamp of any write, or `None` if the object is empty.
     #[must_use]
     pub fn max_timestamp(&self) -> Option<Hlc> {
-        if self.is_empty() {
-            return None;
-        }
-        let collection_expiry = self.collection_expiry.map(|collection_expiry| collection_expiry.timestamp);
-        Some(self.replaced_at).max(self.tallies.newest()).max(self.cells.max_timestamp()).max(collection_expiry)
+        (!self.is_empty()).then(|| self.replaced_at.max(self.old().max_timestamp().unwrap_or_default()))
     }
 
     /// Returns whether anything is readable at this time: a [`visible`](Object::visible) value, or any live
@@ -370,8 +331,8 @@ impl Object {
             return values.map(Value::effective_expiry_ms).try_fold(0, |last, at_ms| Some(last.max(at_ms?)));
         }
         // The object can only die at time 0 or at one of its expiry times. Return the earliest of these times at which it is dead.
-        let collection_expiry = self.collection_expiry.and_then(|collection_expiry| collection_expiry.at_ms);
-        let expiry_times = values.filter_map(Value::effective_expiry_ms).chain(collection_expiry).chain([0]);
+        let expiry_times =
+            values.filter_map(Value::effective_expiry_ms).chain(self.old().expires_at_ms()).chain([0]);
         expiry_times.filter(|&at_ms| !self.is_live_at(at_ms)).min()
     }
 

@@ -8,14 +8,11 @@
 //! A collection's elements are divided into *pages*, which form a *tree*. The single value holds the tree's root, and a large
 //! collection stores its other pages under hidden keys.
 //!
-//! Data level 1 has no trees. It *packs* a whole list, sorted set or stream into the value, and stores sets and hashes in
-//! [cells](super::legacy::cells), one CRDT for each element. Up to level 3, a counter is a base value plus *tallies* of increments.
+//! Data level 1 had no trees. It *packed* a whole list, sorted set or stream into the value, and stored sets and hashes
+//! [outside the siblings](super::old).
 
-use super::legacy::cells::{Cell, CellKind};
-use super::legacy::tally::Tallies;
 use super::siblings::{Entry, Object};
 use super::{Dot, Payload, Value};
-use crate::hlc::Hlc;
 use bytes::{BufMut, Bytes, BytesMut};
 
 /// The type of a key's value.
@@ -50,7 +47,7 @@ impl Kind {
 /// A key as a client sees it at a given time.
 #[derive(Clone, Copy, Debug)]
 pub struct Visible<'a> {
-    object: &'a Object,
+    pub(super) object: &'a Object,
     /// Whether the key is stored as a single value, like a string, rather than in cells.
     pub(super) is_single_value: bool,
     /// The key's type.
@@ -67,34 +64,14 @@ impl Object {
     }
 
     /// Returns the client's view at `now_ms`, or `None` if the key does not exist.
-    ///
-    /// After concurrent writes of different types, an object can hold several types. The one with the latest timestamp is
-    /// visible; on a tie, the hash wins, then the set. Writing a string removes all older cells, so only a later write to a set or
-    /// hash can hide the string.
     #[must_use]
     pub fn visible(&self, now_ms: u64) -> Option<Visible<'_>> {
-        // The `winner` is the sibling with the latest timestamp.
         let winner = self.winner();
-        let string_timestamp = self.string_timestamp(winner, now_ms);
-        // A plain object has no cells and no tallies.
-        let (_, kind) = if self.is_plain() {
-            (string_timestamp?, Kind::String)
-        } else {
-            let expired = self
-                .collection_expiry
-                .and_then(|collection_expiry| collection_expiry.at_ms)
-                .is_some_and(|at_ms| at_ms <= now_ms);
-            let cells_timestamp = |kind| if expired { None } else { self.cells.newest(kind, self.replaced_at) };
-            let kinds = [
-                (string_timestamp, Kind::String),
-                (cells_timestamp(CellKind::Member), Kind::Set),
-                (cells_timestamp(CellKind::Field), Kind::Hash),
-            ];
-            kinds.into_iter().filter_map(|(newest, kind)| newest.map(|newest| (newest, kind))).max()?
-        };
+        let live = winner.filter(|value| value.is_live_at(now_ms));
+        let kind = if self.is_plain() { live.map(|_| Kind::String) } else { self.old_kind(winner, now_ms) }?;
         let expires_at_ms = match kind {
-            Kind::String => winner.filter(|value| value.is_live_at(now_ms)).and_then(|value| value.expires_at_ms),
-            _ => self.collection_expiry.and_then(|collection_expiry| collection_expiry.at_ms),
+            Kind::String => live.and_then(|value| value.expires_at_ms),
+            _ => self.old().expires_at_ms(),
         };
         // Up to here, `Kind::String` stands for any single value. Its type byte determines the type that clients see.
         let is_single_value = kind == Kind::String;
@@ -146,19 +123,6 @@ impl Object {
     pub fn is_collection(&self, now_ms: u64) -> bool {
         self.visible(now_ms).is_some_and(|visible| !visible.kind.is_string())
     }
-
-    /// Returns the timestamp of the last write or increment of the string, if a string is readable at `now_ms`.
-    fn string_timestamp(&self, winner: Option<&Value>, now_ms: u64) -> Option<Hlc> {
-        let written = winner.filter(|value| value.is_live_at(now_ms)).map(|value| value.timestamp);
-        if self.tallies.is_empty() {
-            return written;
-        }
-        // A value's increments expire with the value.
-        let expired = winner.is_some_and(|value| value.has_expired_at(now_ms));
-        // Increments from before `replaced_at`, the last overwrite of the whole key, do not count.
-        let incremented = self.tallies.total(self.replaced_at).filter(|_| !expired).map(|total| total.newest);
-        written.max(incremented)
-    }
 }
 
 impl<'a> Visible<'a> {
@@ -173,7 +137,7 @@ impl<'a> Visible<'a> {
             Some(Value { payload: Payload::Bytes(bytes), .. }) => Some(strip_marker(bytes)),
             Some(Value { payload: Payload::Tombstone, .. }) | None => None,
         };
-        apply_increments(base.as_ref(), &self.object.tallies, self.object.replaced_at)
+        self.object.with_increments(base)
     }
 
     /// Returns the content of a collection that is stored as a single value. Empty for strings and for collections in cells.
@@ -206,55 +170,6 @@ impl<'a> Visible<'a> {
             _ => None,
         }
     }
-
-    /// Returns the members of a set that is stored in cells, in ascending order. Empty for any other key.
-    pub fn members(&self) -> impl Iterator<Item = &'a Bytes> + use<'a> {
-        let cells = self.object.cells.of(CellKind::Member).filter(|cell| !cell.values.is_empty());
-        let is_set_in_cells = self.kind == Kind::Set && !self.is_single_value;
-        cells.map(|cell| &cell.name).filter(move |_| is_set_in_cells)
-    }
-
-    /// Whether the key is a set that is stored in cells, and has this member.
-    #[must_use]
-    pub fn has_member(&self, member: &[u8]) -> bool {
-        self.kind == Kind::Set
-            && !self.is_single_value
-            && self.object.cells.get(CellKind::Member, member).is_some_and(|cell| !cell.values.is_empty())
-    }
-
-    /// Returns the fields and values of a hash that is stored in cells, in ascending order. Empty for any other key.
-    pub fn fields(&self) -> impl Iterator<Item = (&'a Bytes, Bytes)> + use<'a> {
-        let object = self.object;
-        let is_hash_in_cells = self.kind == Kind::Hash && !self.is_single_value;
-        let cells = object.cells.of(CellKind::Field).filter(move |_| is_hash_in_cells);
-        cells.filter_map(|cell| field_value(cell, object.replaced_at).map(|value| (&cell.name, value)))
-    }
-
-    /// Returns the value of a field of a hash that is stored in cells.
-    #[must_use]
-    pub fn field(&self, name: &[u8]) -> Option<Bytes> {
-        let is_hash_in_cells = self.kind == Kind::Hash && !self.is_single_value;
-        let cell = self.object.cells.get(CellKind::Field, name).filter(|_| is_hash_in_cells)?;
-        field_value(cell, self.object.replaced_at)
-    }
-}
-
-/// Returns the field's winning value plus its increments, or `None` if the field does not exist.
-fn field_value(cell: &Cell, replaced_at: Hlc) -> Option<Bytes> {
-    cell.newest(replaced_at)?;
-    Some(apply_increments(cell.winner().map(|value| &value.bytes), &cell.tallies, replaced_at))
-}
-
-/// Adds the increments to the base value. Ignores the increments if the base is not a number, which happens if the base was
-/// written concurrently with them.
-fn apply_increments(base: Option<&Bytes>, tallies: &Tallies, replaced_at: Hlc) -> Bytes {
-    let Some(total) = tallies.total(replaced_at) else { return base.cloned().unwrap_or_default() };
-    let Some(number) = base.map_or(Some(0), |bytes| parse_decimal(bytes)) else {
-        return base.cloned().unwrap_or_default();
-    };
-    // Each increment was checked by its coordinator, so only concurrent increments can overflow. The sum then wraps around.
-    let sum = number.wrapping_add(total.sum);
-    Bytes::from(sum.to_string())
 }
 
 /// Parses a canonical decimal integer: no sign except `-`, no leading zeros, no spaces.
@@ -334,13 +249,13 @@ pub fn packed(kind: Kind, data: &[u8]) -> Bytes {
     with_marker(type_byte(kind), data)
 }
 
-/// Builds the stored value for a collection that is a tree of pages. Nodes that support only data level 1 read it as a string.
+/// Builds the stored value for a collection that is a tree of pages.
 #[must_use]
 pub fn pack_tree(kind: Kind, data: &[u8]) -> Bytes {
     with_marker(tree_type_byte(kind), data)
 }
 
-/// Builds the stored value for a hash with expiring fields. Nodes that support only data levels 1 and 2 read it as a string.
+/// Builds the stored value for a hash with expiring fields.
 #[must_use]
 pub fn pack_expiring_hash(expiry: FieldExpiry, data: &[u8]) -> Bytes {
     let times = [expiry.first_ms, expiry.last_ms.unwrap_or(u64::MAX)].map(u64::to_be_bytes);

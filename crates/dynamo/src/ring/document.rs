@@ -8,12 +8,11 @@
 //!
 //! Without `@`, the document's epoch is assumed. That is always safe: the partition merely appears to have just changed.
 //!
-//! The `zone` of a member with a host is `"ZONE/HOST"`, or `"/HOST"`, because releases before 0.8.0 reject unknown fields. Zones are
+//! The `zone` of a member with a host is `"ZONE/HOST"`, or `"/HOST"`. Zones are
 //! values of Kubernetes labels, which cannot contain a slash.
 
 use super::{
-    COPY_BYTES_PER_SECOND, DATA_LEVEL_1, DATA_LEVEL_ATOMIC, DATA_LEVEL_MAX, Member, PendingReplicas, Phase,
-    Placement, Policy, Quorums, Ring, Target,
+    COPY_BYTES_PER_SECOND, DATA_LEVEL, Member, PendingReplicas, Phase, Placement, Policy, Quorums, Ring, Target,
 };
 use crate::preference::MemberIndex;
 use crate::token::{HashKey, PartitionCount};
@@ -60,7 +59,7 @@ pub enum DocumentError {
     },
     /// The data level is unknown, which means that a newer operator has published the document.
     #[error(
-        "the ring document has data level {0}, but this version supports up to {DATA_LEVEL_MAX}: upgrade this node"
+        "the ring document has data level {0}, but this version supports up to {DATA_LEVEL}: upgrade this node"
     )]
     Level(u32),
     /// The target of a rebalance does not name one known member as the owner (first replica) of each partition.
@@ -73,9 +72,9 @@ pub enum DocumentError {
 struct Document {
     cluster: Uuid,
     epoch: u64,
-    // The data level. It is omitted at level 1, because nodes that support only that level reject unknown fields.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    // The data level. Documents of level 1 lack it.
     level: Option<u32>,
+    // Only the previous release reads this. Without it, that release would not make transactions across hash slots atomic.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     created_at_level: Option<u32>,
     n: u8,
@@ -101,8 +100,8 @@ pub fn to_json(ring: &Ring) -> String {
     let document = Document {
         cluster: ring.cluster,
         epoch: ring.epoch,
-        level: Some(ring.level).filter(|level| *level != DATA_LEVEL_1),
-        created_at_level: ring.created_at_level.filter(|_| ring.level >= DATA_LEVEL_ATOMIC),
+        level: Some(ring.level),
+        created_at_level: Some(ring.level),
         n: ring.quorums.n,
         r: ring.quorums.r,
         w: ring.quorums.w,
@@ -128,8 +127,8 @@ pub fn from_json(json: &[u8]) -> Result<Ring, DocumentError> {
     if count.is_none() {
         return Err(DocumentError::PartitionCount(document.partitions.len()));
     }
-    let level = document.level.unwrap_or(DATA_LEVEL_1);
-    if !(DATA_LEVEL_1..=DATA_LEVEL_MAX).contains(&level) {
+    let level = document.level.unwrap_or(1);
+    if !(1..=DATA_LEVEL).contains(&level) {
         return Err(DocumentError::Level(level));
     }
     let copy_bytes_per_second = document.copy_bytes_per_second.unwrap_or(COPY_BYTES_PER_SECOND);
@@ -139,7 +138,7 @@ pub fn from_json(json: &[u8]) -> Result<Ring, DocumentError> {
     if n == 0 || r == 0 || w == 0 || r > n || w > n {
         return Err(DocumentError::Quorums { n, r, w });
     }
-    let Document { cluster, epoch, created_at_level, hash_key, members, target, .. } = document;
+    let Document { cluster, epoch, hash_key, members, target, .. } = document;
     if !members.is_sorted_by(|a, b| a.index < b.index) {
         return Err(DocumentError::MemberOrder);
     }
@@ -166,7 +165,6 @@ pub fn from_json(json: &[u8]) -> Result<Ring, DocumentError> {
         cluster,
         epoch,
         level,
-        created_at_level,
         quorums,
         copy_bytes_per_second,
         policy: document.policy.unwrap_or_default(),

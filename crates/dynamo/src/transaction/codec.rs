@@ -17,8 +17,8 @@
 //! batch_id  = ballot  number:varint
 //! proposal  = ballot  number:varint  placement_epoch:varint  id:batch_id  items  [RECEIPTS_TAG receipts]
 //!             [CONDITION_TAG condition]  previous_batch:optional batch_id  previous_writes:items
-//! receipts  = bytes                                           from data level 6; not empty
-//! condition = home:varint (< 16384)  ballot  counter:varint   from data level 5; the transaction has committed once the home slot's
+//! receipts  = bytes                                           not empty
+//! condition = home:varint (< 16384)  ballot  counter:varint   the transaction has committed once the home slot's
 //!                                                             commit record has this version-vector counter for the ballot's actor
 //! items     = count:varint  (key:bytes  object:bytes)*
 //! bytes     = length:varint  bytes
@@ -30,7 +30,7 @@ use crate::object::{CodecError, Context, Reader, VERSION, put_actor, put_bytes, 
 use crate::token::SLOTS;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-/// The byte before an intent's condition. Earlier releases reject it, because they expect the 0 or 1 that starts `previous_batch`.
+/// The byte before an intent's condition. It differs from the 0 or 1 that starts `previous_batch`.
 const CONDITION_TAG: u8 = 2;
 /// The byte before the receipts, if there are any.
 const RECEIPTS_TAG: u8 = 3;
@@ -220,7 +220,7 @@ impl CommitCondition {
     }
 }
 
-/// A message with patches has its own kind, which releases before 0.8.0 reject. They would otherwise store a patch as an object.
+/// A message with patches has its own kind.
 fn conditional_accept_kind(proposal: &Proposal) -> u8 {
     if proposal.items.iter().chain(&proposal.previous_writes).any(|item| patch::is_patch(&item.object)) {
         5

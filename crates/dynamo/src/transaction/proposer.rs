@@ -149,7 +149,7 @@ impl Proposer {
     /// Creates a leader that takes over with a new ballot.
     ///
     /// Deciding a batch in the new ballot *fences* all earlier ballots: their undecided batches can no longer be decided. From then
-    /// on, reading the keys of such a batch [shows](Object::progress_of) for certain whether it took effect.
+    /// on, reading the keys of such a batch [shows](Object::counter_of) for certain whether it took effect.
     #[must_use]
     pub fn take_over(lists: ReplicaLists, ballot: BallotNumber, fencing: Fencing) -> Self {
         let must_fence = fencing == Fencing::Immediate;

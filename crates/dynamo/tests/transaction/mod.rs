@@ -16,7 +16,6 @@ use bytes::Bytes;
 use dynamo::hlc::Hlc;
 use dynamo::object::{Actor, Change, Condition, Expiry, ExpiryCondition, Object, WriteContext};
 use dynamo::preference::MemberIndex;
-use dynamo::ring::DATA_LEVEL_MAX;
 use dynamo::transaction::{Answer, BallotNumber, BatchId, Fencing, Items, Message, Proposal, Proposer, Step};
 use world::{Bug, World};
 
@@ -116,7 +115,7 @@ fn batch_known_to_be_decided_is_not_proposed_again() {
     }
 }
 
-/// A `Change` is a read-modify-write operation. `progress_of(actor)` shows whether the actor's change was applied to an object.
+/// A `Change` is a read-modify-write operation. `counter_of(actor)` shows whether the actor's change was applied to an object.
 /// Another actor's change must neither hide an applied change, nor make an unapplied change look applied.
 #[test]
 fn applied_change_stays_detectable_after_other_changes() {
@@ -126,7 +125,7 @@ fn applied_change_stays_detectable_after_other_changes() {
     let incarnation = 1 << 63;
     let context = |birth: u64, time: u64| {
         let (actor, timestamp) = (Actor::for_transactions(incarnation, birth), Hlc::from_wall(time));
-        WriteContext { actor, timestamp, now_ms: time, level: DATA_LEVEL_MAX }
+        WriteContext { actor, timestamp, now_ms: time }
     };
     let expire = |at_ms| Change::Expire { at_ms, only: ExpiryCondition::Always, read: false };
     let replace = |bytes| Change::Replace { bytes, expiry: Expiry::Keep, only: Condition::Always, read: false };
@@ -138,27 +137,19 @@ fn applied_change_stays_detectable_after_other_changes() {
         replace(Some(text("3"))),
         replace(None),
     ];
-    let member = || vec![text("a")];
-    let set = [Change::AddMembers(member()), Change::RemoveMembers(member()), expire(Some(5000)), replace(None)];
-    let hash = [
-        Change::SetFields(vec![(text("a"), text("1"))]),
-        Change::IncrementField { field: text("a"), by: 1 },
-        Change::RemoveFields(member()),
-        expire(Some(5000)),
-        replace(None),
-    ];
+    let set = [Change::AddMembers(vec![text("a")]), expire(Some(5000)), replace(None)];
     let actor = context(own_actor, 0).actor;
-    for changes in [&string[..], &set[..], &hash[..]] {
+    for changes in [&string[..], &set[..]] {
         let first = Object::default().change(&changes[0], context(creator, 1)).0.unwrap();
         for (own, other) in changes.iter().flat_map(|own| changes.iter().map(move |other| (own, other))) {
             // `own_actor` has already changed the key in an earlier batch.
             let before = first.change(&changes[0], context(own_actor, 2)).0.unwrap();
             let Some(after) = before.change(own, context(own_actor, 3)).0 else { panic!("{own:?} does nothing") };
-            let reached = after.progress_of(actor);
+            let reached = after.counter_of(actor);
             let without_own = before.change(other, context(other_actor, 4)).0.unwrap();
-            assert!(without_own.progress_of(actor) < reached, "{own:?} is detected although it was not applied");
+            assert!(without_own.counter_of(actor) < reached, "{own:?} is detected although it was not applied");
             let with_own = after.change(other, context(other_actor, 4)).0.unwrap_or(after);
-            assert!(with_own.progress_of(actor) >= reached, "{other:?} hides {own:?}");
+            assert!(with_own.counter_of(actor) >= reached, "{other:?} hides {own:?}");
         }
     }
 }

@@ -4,7 +4,6 @@
 use super::keys::*;
 use super::sort_options::destination;
 use bytes::Bytes;
-use dynamo::ring::DATA_LEVEL_6;
 use rustc_hash::FxHashMap;
 use std::sync::LazyLock;
 
@@ -146,34 +145,6 @@ impl Spec {
         is_update
             || sets_expiry
             || (self.plan == Plan::Program && self.access == Access::Write && self.group != "scripting")
-    }
-
-    /// Whether the command uses hash field expiry, which requires data level 3.
-    pub(crate) fn uses_field_expiry(&self) -> bool {
-        matches!(
-            self.id,
-            Id::Hexpire
-                | Id::Hpexpire
-                | Id::Hexpireat
-                | Id::Hpexpireat
-                | Id::Httl
-                | Id::Hpttl
-                | Id::Hexpiretime
-                | Id::Hpexpiretime
-                | Id::Hpersist
-                | Id::Hgetex
-                | Id::Hsetex
-        )
-    }
-
-    /// Whether the command requires data level 6, because version 0.6.0 does not know its name.
-    pub(crate) fn needs_level_6(&self) -> bool {
-        matches!(self.group, "json" | "bloom") || matches!(self.id, Id::Increx | Id::Xcfgset | Id::Xnack)
-    }
-
-    /// Whether the command is listed for clients and other nodes at a data level.
-    pub(crate) fn is_listed_at(&self, level: u32) -> bool {
-        level >= DATA_LEVEL_6 || !self.needs_level_6()
     }
 
     /// Whether the command is FLUSHALL or FLUSHDB.

@@ -34,7 +34,7 @@ pub(crate) struct Tree {
     supplied: SuppliedPages,
     /// Numbers of the pages that were removed since the last `take_changes`.
     unused: Vec<u64>,
-    /// Whether the tree stays a single page regardless of its size. Data level 1 requires this.
+    /// Whether the tree stays a single page regardless of its size, as a collection of data level 1 does until it is saved.
     is_flat: bool,
     /// Whether an entry with a large key has been inserted.
     has_new_large_key: bool,
@@ -46,19 +46,9 @@ impl Tree {
         Self { root: Node::leaf(entries), is_flat: true, ..Self::default() }
     }
 
-    /// Whether the tree stays a single page regardless of its size.
-    pub(crate) fn is_flat(&self) -> bool {
-        self.is_flat
-    }
-
-    /// Returns the entries of a single-page tree.
-    pub(crate) fn into_flat(self) -> Vec<Entry> {
-        self.root.entries().unwrap_or_default()
-    }
-
     /// Converts a flat tree into one with as many pages as it needs.
     pub(crate) fn into_paged(self) -> Self {
-        if self.is_flat { Self::from_entries(self.into_flat()) } else { self }
+        if self.is_flat { Self::from_entries(self.root.entries().unwrap_or_default()) } else { self }
     }
 
     /// Creates a tree from entries in ascending order.

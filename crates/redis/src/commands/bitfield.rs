@@ -5,7 +5,8 @@ use crate::keyspace::Store;
 use crate::protocol::error::CommandError;
 use crate::protocol::parse::integer;
 use crate::protocol::reply::Reply;
-use crate::types::string::{self, StoredString};
+use crate::types::encoding::CHUNKED_BYTES_MAX;
+use crate::types::string::StoredString;
 use bytes::Bytes;
 
 const INVALID_TYPE: CommandError = CommandError::Fixed(
@@ -22,7 +23,7 @@ pub(crate) async fn bitfield(
     arguments: &[Bytes],
     access: Access,
 ) -> Result<Reply, CommandError> {
-    let operations = parse(&arguments[2..], string::length_max(store.inner))?;
+    let operations = parse(&arguments[2..])?;
     let write_end_bit = operations
         .iter()
         .filter(|operation| operation.writes())
@@ -79,8 +80,8 @@ struct Operation {
     overflow: Overflow,
 }
 
-/// Parses the arguments after the key. `bytes_max` is the maximum length of a string.
-fn parse(mut words: &[Bytes], bytes_max: usize) -> Result<Vec<Operation>, CommandError> {
+/// Parses the arguments after the key.
+fn parse(mut words: &[Bytes]) -> Result<Vec<Operation>, CommandError> {
     let mut operations = Vec::new();
     let mut overflow = Overflow::Wrap;
     while let [name, rest @ ..] = words {
@@ -106,7 +107,7 @@ fn parse(mut words: &[Bytes], bytes_max: usize) -> Result<Vec<Operation>, Comman
             _ => return Err(CommandError::Syntax),
         };
         let integer_type = IntegerType::parse(integer_type)?;
-        let offset = parse_bit_offset(offset, integer_type, bytes_max)?;
+        let offset = parse_bit_offset(offset, integer_type)?;
         let action = match action {
             None => Action::Get,
             Some((make_action, value)) => make_action(integer(value).ok_or(CommandError::NotInteger)?),
@@ -118,13 +119,14 @@ fn parse(mut words: &[Bytes], bytes_max: usize) -> Result<Vec<Operation>, Comman
 }
 
 /// Parses an offset and returns it in bits. With the prefix `#`, the offset is a multiple of the integer's width.
-fn parse_bit_offset(text: &Bytes, integer_type: IntegerType, bytes_max: usize) -> Result<usize, CommandError> {
+fn parse_bit_offset(text: &Bytes, integer_type: IntegerType) -> Result<usize, CommandError> {
     let (number, unit) = match text.strip_prefix(b"#") {
         Some(number) => (number, integer_type.bits),
         None => (&text[..], 1),
     };
     let bits = integer(number).and_then(|number| usize::try_from(number).ok()?.checked_mul(unit));
-    bits.filter(|bits| bits.saturating_add(integer_type.bits).div_ceil(8) <= bytes_max).ok_or(INVALID_OFFSET)
+    bits.filter(|bits| bits.saturating_add(integer_type.bits).div_ceil(8) <= CHUNKED_BYTES_MAX)
+        .ok_or(INVALID_OFFSET)
 }
 
 impl IntegerType {

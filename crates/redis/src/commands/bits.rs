@@ -5,7 +5,8 @@ use crate::keyspace::Store;
 use crate::protocol::error::CommandError;
 use crate::protocol::parse::integer;
 use crate::protocol::reply::Reply;
-use crate::types::string::{self, StoredString};
+use crate::types::encoding::CHUNKED_BYTES_MAX;
+use crate::types::string::StoredString;
 use bytes::Bytes;
 use std::ops::Range;
 
@@ -24,7 +25,7 @@ pub(crate) async fn setbit(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
         Some(1) => true,
         _ => return Err(CommandError::Fixed("ERR bit is not an integer or out of range")),
     };
-    if offset / 8 >= string::length_max(store.inner) {
+    if offset / 8 >= CHUNKED_BYTES_MAX {
         return Err(INVALID_OFFSET);
     }
     let mut value = StoredString::open(store, &arguments[1]).await?;

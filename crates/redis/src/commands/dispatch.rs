@@ -1,7 +1,6 @@
 //! Executes the commands that access stored data, by calling the handlers that the [command table](crate::catalogue::table) lists.
 
 use super::json::update::Arithmetic;
-use super::legacy::check_level;
 use super::lists::{self, IfMissing};
 use super::set_operands::SetOperation::{Difference, Intersection, Union};
 use super::sorted_sets::{self, Extreme, RangeBy};
@@ -31,8 +30,6 @@ pub(crate) async fn execute(
     spec: &'static Spec,
     arguments: &[Bytes],
 ) -> Result<Reply, CommandError> {
-    // Reject the command if it needs a higher data level than the cluster has.
-    check_level(store.inner, spec, arguments)?;
     let reservation = if spec.group == "json" { reserve_for_parsing(store, arguments) } else { Ok(None) };
     let reservation = reservation.map_err(|error| clarify(error, store, spec, arguments, None))?;
     let reply = call_handler(spec.id, store, arguments).await;

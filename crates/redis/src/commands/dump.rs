@@ -4,11 +4,9 @@ use crate::keyspace::Store;
 use crate::protocol::error::CommandError;
 use crate::protocol::parse::integer;
 use crate::protocol::reply::Reply;
-use crate::protocol::unsupported;
 use crate::rdb::{self, RdbError};
 use crate::types::{load_value, write};
 use bytes::Bytes;
-use dynamo::ring::{DATA_LEVEL_3, DATA_LEVEL_MODULE_TYPES};
 
 const BUSY: CommandError = CommandError::Fixed("BUSYKEY Target key name already exists.");
 const NEGATIVE_TTL: CommandError = CommandError::Fixed("ERR Invalid TTL value, must be >= 0");
@@ -39,15 +37,6 @@ pub(crate) async fn restore(store: &Store<'_>, arguments: &[Bytes]) -> Result<Re
     })?;
     if value.is_empty_collection() {
         return Err(BAD_DATA);
-    }
-    // Below data level 3, the fields of a hash cannot expire individually.
-    if value.has_expiring_fields() && store.level() < DATA_LEVEL_3 {
-        let command = String::from("restore of expiring fields");
-        return Err(CommandError::Unsupported { command, reason: unsupported::EXPIRING_FIELDS });
-    }
-    if value.is_module_type() && store.level() < DATA_LEVEL_MODULE_TYPES {
-        let command = String::from("restore of module data");
-        return Err(CommandError::Unsupported { command, reason: unsupported::NEEDS_LEVEL_6 });
     }
     let now_ms = store.now_ms();
     let expires_at_ms = match ttl {

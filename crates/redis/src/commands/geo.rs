@@ -38,7 +38,7 @@ fn parse_unit(name: &Bytes) -> Result<f64, CommandError> {
 }
 
 /// Returns the ZADD that is equivalent to a GEOADD.
-pub(super) fn to_zadd(arguments: &[Bytes]) -> Result<Vec<Bytes>, CommandError> {
+fn to_zadd(arguments: &[Bytes]) -> Result<Vec<Bytes>, CommandError> {
     let is_option = |word: &&Bytes| [&b"nx"[..], b"xx", b"ch"].contains(&word.to_ascii_lowercase().as_slice());
     let option_count = arguments[2..].iter().take_while(is_option).count();
     let (options, points) = arguments[2..].split_at(option_count);

@@ -3,7 +3,6 @@
 //! A key's *visible* value is the one that clients see: `None` if the key is missing, deleted or expired.
 
 use super::concurrent_reads::read_each;
-use super::scan;
 use crate::catalogue::help;
 use crate::keyspace::{Store, kind_name};
 use crate::protocol::error::{CommandError, excerpt};
@@ -56,12 +55,9 @@ pub(crate) async fn dbsize(store: &Store<'_>) -> Result<Reply, CommandError> {
     count(store).await.map(Reply::number)
 }
 
-/// Counts the keys of the selected database. Uses the nodes' key counts, or a scan if some node has no count for the database.
+/// Counts the keys of the selected database.
 pub(crate) async fn count(store: &Store<'_>) -> Result<u64, CommandError> {
-    Ok(match store.cluster()?.key_count(store.scope.database, store.scope.consistency).await? {
-        Some(keys) => keys,
-        None => scan::count(store).await? as u64,
-    })
+    Ok(store.cluster()?.key_count(store.scope.database, store.scope.consistency).await?)
 }
 
 /// `MEMORY USAGE key [SAMPLES count]`: the size in bytes of the key and its stored record on one replica.

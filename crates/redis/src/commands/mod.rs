@@ -3,8 +3,8 @@
 //!
 //! `set` is the SET command, whereas `sets` is the data type. `annulus` has Dynamo's get and put, `slot_keys` lists and counts
 //! the keys of a hash slot, and `stateless` has commands such as PING that do not access the store. `numbers` has INCR and its
-//! variants, and `concurrent_reads` reads several keys for one command. `legacy` keeps commands compatible with nodes of earlier
-//! releases, and `wait_condition` encodes what a client in a blocking command is waiting for.
+//! variants, and `concurrent_reads` reads several keys for one command. `wait_condition` encodes
+//! what a client in a blocking command is waiting for.
 
 pub use wait_condition::available_items;
 
@@ -27,7 +27,6 @@ mod increx;
 pub(crate) mod json;
 pub(crate) mod keys;
 pub(crate) mod lcs;
-pub(crate) mod legacy;
 pub(crate) mod lists;
 mod long_reply;
 pub(crate) mod multi_key;

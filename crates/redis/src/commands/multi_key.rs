@@ -13,9 +13,9 @@ use crate::keyspace::{ReadResult, Scope, Store};
 use crate::protocol::error::CommandError;
 use crate::protocol::reply::Reply;
 use crate::types::collection::{self, CopyMode};
-use crate::types::set;
+use crate::types::{self, set};
 use bytes::Bytes;
-use dynamo::object::{Change, Kind};
+use dynamo::object::Kind;
 
 const NO_SUCH_KEY: CommandError = CommandError::Fixed("ERR no such key");
 const NO_EXPIRY: Option<u64> = None;
@@ -124,7 +124,7 @@ async fn copy_value_to(
 }
 
 /// Overwrites `key` with the visible value of `found`, or deletes the key if there is no visible value. Unlike `copy_value_to`, this
-/// writes only one key, which may be the hidden key of a page.
+/// copies no pages. The key itself may be the hidden key of a page.
 pub(crate) async fn write_object(store: &Store<'_>, key: &Bytes, found: &ReadResult) -> Result<(), CommandError> {
     let Some(visible) = found.visible() else { return Ok(store.delete(key.clone()).await.map(drop)?) };
     // A collection that is encoded as a single value is copied verbatim.
@@ -132,18 +132,14 @@ pub(crate) async fn write_object(store: &Store<'_>, key: &Bytes, found: &ReadRes
         store.write_value(key, value.clone(), visible.expires_at_ms).await?;
         return Ok(());
     }
-    // What remains is a string, or a set or hash in an older format that stores each element separately.
-    let change = match visible.kind {
-        Kind::Set => Change::AddMembers(visible.members().cloned().collect()),
-        Kind::Hash => Change::SetFields(visible.fields().map(|(field, value)| (field.clone(), value)).collect()),
-        _ => {
-            store.overwrite(key.clone(), visible.string(), visible.expires_at_ms).await?;
-            return Ok(());
-        }
-    };
+    if visible.kind == Kind::String {
+        store.overwrite(key.clone(), visible.string(), visible.expires_at_ms).await?;
+        return Ok(());
+    }
+    // What remains is a set or hash of data level 1, from an archive.
+    let Some(value) = types::load_value(store, key, found).await? else { return Ok(()) };
     store.delete(key.clone()).await?;
-    store.change(key, change).await?;
-    store.expire(key, visible.expires_at_ms).await
+    types::write(store, key, value, visible.expires_at_ms).await
 }
 
 /// `SMOVE source destination member`

@@ -55,18 +55,10 @@ pub(crate) async fn overwrite_keeping_ttl(
 pub(crate) async fn hincrby(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     let (key, field) = (&arguments[1], &arguments[2]);
     let by = integer(&arguments[3]).ok_or(CommandError::NotInteger)?;
-    if !store.supports_trees() && store.read(key).await?.visible().is_none_or(|hash| hash.encoded_head().is_none())
-    {
-        // At data level 1, collections are not written as B-trees, and this hash is not one. Use an increment that replicas can
-        // merge, so that a concurrent increment by a node that supports only level 1 is not lost.
-        return Ok(Reply::Integer(
-            store.change_as_integer(key, Change::IncrementField { field: field.clone(), by }).await?,
-        ));
-    }
     let mut after = 0;
     let increment_field = |before: Option<Bytes>| {
         let before = before.map_or(Some(0), |before| integer(&before));
-        let before = before.ok_or(CommandError::Refused(Refusal::FieldNotInteger))?;
+        let before = before.ok_or(CommandError::Fixed("ERR hash value is not an integer"))?;
         after = before.checked_add(by).ok_or(CommandError::Refused(Refusal::Overflow))?;
         Ok(Bytes::from(after.to_string()))
     };

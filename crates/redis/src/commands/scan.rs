@@ -124,22 +124,6 @@ pub(crate) async fn matching_keys(
     Ok(found)
 }
 
-/// Counts the keys of the selected database with a full scan.
-pub(crate) async fn count(store: &Store<'_>) -> Result<usize, CommandError> {
-    let view = store.cluster()?.ring().ok_or(RequestError::NoRing)?;
-    let database = Some(store.scope.database);
-    let mut found = 0;
-    let mut block = Some(0);
-    while let Some(from) = block {
-        let page =
-            walk(store.cluster()?, database, store.scope.consistency, &view, from, COUNT_MAX, PARTITIONS_MAX)
-                .await?;
-        found += page.live_encoded_keys().count();
-        block = page.next;
-    }
-    Ok(found)
-}
-
 /// `RANDOMKEY`: returns the first key after a random position on the ring, so keys that follow a large gap are more likely.
 pub(crate) async fn random_key(store: &Store<'_>) -> Result<Reply, CommandError> {
     Ok(choose_key(store).await?.map_or(Reply::Null, Reply::Bulk))
@@ -290,8 +274,7 @@ impl Page {
 }
 
 /// Scans from `block` until it has found about `count` keys or visited `partitions_max` partitions. Keys outside `database` are
-/// treated as deleted. If `database` is `None`, the scan covers all client databases and `Database::TRANSFERS`, the internal database
-/// for values that are being moved between hash slots.
+/// treated as deleted. If `database` is `None`, the scan covers all client databases and the others that `FLUSHALL` empties.
 ///
 /// Partitions are scanned in concurrent batches. The batch size doubles while the batches return little data. Hash slots known to
 /// have no keys of the database are skipped.

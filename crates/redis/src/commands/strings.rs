@@ -7,6 +7,7 @@ use crate::keyspace::Store;
 use crate::protocol::error::CommandError;
 use crate::protocol::parse::integer;
 use crate::protocol::reply::Reply;
+use crate::types::encoding::CHUNKED_BYTES_MAX;
 use crate::types::string::{self, StoredString};
 use bytes::Bytes;
 use dynamo::object::{Change, Expiry};
@@ -87,7 +88,7 @@ pub(crate) async fn setrange(store: &Store<'_>, arguments: &[Bytes]) -> Result<R
     let offset = u64::try_from(offset).map_err(|_| CommandError::Fixed("ERR offset is out of range"))?;
     let bytes = arguments[3].clone();
     let end = usize::try_from(offset).unwrap_or(usize::MAX).saturating_add(bytes.len());
-    if !bytes.is_empty() && end > string::length_max(store.inner) {
+    if !bytes.is_empty() && end > CHUNKED_BYTES_MAX {
         return Err(string::TOO_LONG);
     }
     let new_length = string::change_as_integer(store, &arguments[1], Change::SetRange { offset, bytes }).await?;

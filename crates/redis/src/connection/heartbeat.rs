@@ -12,7 +12,7 @@ use crate::state::command::Command;
 use std::task::Context;
 use std::time::Duration;
 
-/// Earlier sidecars would pass a heartbeat on to their application.
+/// Sidecars of the previous release would pass a heartbeat on to their application.
 const SIDECAR_VERSION_MIN: u8 = 4;
 /// A quarter of the shortest time after which a sidecar fails over.
 const INTERVAL: Duration = Duration::from_millis(500);

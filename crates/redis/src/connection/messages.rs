@@ -117,10 +117,8 @@ impl<IO: ClientIo> Connection<'_, IO> {
         if changed.is_some_and(|changed| changed.has_overflowed()) {
             return Err(io::Error::other(Stall::Messages));
         }
-        let all_nodes_report_changes = changed.is_some() && self.server.store.tracks_all_changes();
         while self.replies.output.bytes() < MESSAGES_BYTES_MAX
-            && let Some(mut invalidation) =
-                self.session.tracking.poll(cx, self.replies.first_unanswered, all_nodes_report_changes)
+            && let Some(mut invalidation) = self.session.tracking.poll(cx, self.replies.first_unanswered)
         {
             if let Invalidation::Keys(keys) = &mut invalidation {
                 keys.retain(|key| self.session.user.as_ref().is_some_and(|user| user.may_read(key)));

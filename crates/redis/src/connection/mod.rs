@@ -294,7 +294,7 @@ impl<IO: ClientIo> Connection<'_, IO> {
         let mut now = None;
         let server = self.server;
         let next_step = |waiting: &[&Command]| {
-            sequence::next_step(waiting, server.pipeline_order(), server.is_atomic_across_slots())
+            sequence::next_step(waiting, server.pipeline_order(), !server.refuses_cross_slot())
         };
         while let Some(commands) = self.scheduler.next_batch(next_step) {
             self.running.start(commands, *now.get_or_insert_with(Instant::now));

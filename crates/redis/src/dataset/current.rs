@@ -1,7 +1,4 @@
 //! Reads, lists and deletes the current keys of a store, for tools that synchronize the store with another server.
-//!
-//! Below data level 5, a command such as `RENAME` moves a value between hash slots in several steps. Between those steps, the value is
-//! *in transit*: it is stored under an internal key.
 
 use crate::commands::scan::{self, COUNT_MAX, flush};
 use crate::database::Database;
@@ -10,7 +7,6 @@ use crate::scripting::functions::Functions;
 use crate::store::{CommandStore, Consistency, KeyValue, RequestError};
 use crate::types::load_value;
 use crate::types::value::Value;
-use annulus_store::hidden_keys::is_moved_value;
 use bytes::Bytes;
 use dynamo::object::Object;
 use dynamo::token::slot;
@@ -91,8 +87,7 @@ pub async fn remove(store: &dyn KeyValue, key: &Key) -> Result<(), RequestError>
     }
 }
 
-/// Returns one page of the live keys of all client databases, starting at `cursor`. A scan starts at 0. The page also includes the
-/// internal keys of values in transit (`is_moved_value`), because those values are client data.
+/// Returns one page of the live keys of all client databases, starting at `cursor`. A scan starts at 0.
 ///
 /// # Errors
 /// Returns the store's [`RequestError`].
@@ -103,8 +98,7 @@ pub async fn scan_keys(store: &dyn KeyValue, cursor: u64) -> Result<KeyPage, Req
     let page =
         scan::walk(store, /* all_databases */ None, strict, &ring, cursor, PAGE_KEYS, PAGE_PARTITIONS_MAX).await?;
     let existing = page.items.iter().filter(|item| item.exists).map(|item| &item.key);
-    let client_data =
-        existing.filter(|stored| Database::of_key(stored).is_client_database() || is_moved_value(stored));
+    let client_data = existing.filter(|stored| Database::of_key(stored).is_client_database());
     let keys = client_data.map(|stored| {
         let (database, name) = Database::decode_key(stored);
         Key { database: database.number().into(), name }
@@ -112,7 +106,7 @@ pub async fn scan_keys(store: &dyn KeyValue, cursor: u64) -> Result<KeyPage, Req
     Ok(KeyPage { keys: keys.collect(), next: page.next })
 }
 
-/// Whether any database contains a client-visible key, or any value is in transit.
+/// Whether any database contains a client-visible key.
 ///
 /// # Errors
 /// Returns the store's [`RequestError`].
@@ -120,8 +114,7 @@ pub async fn has_keys(store: &dyn KeyValue) -> Result<bool, RequestError> {
     has_more_keys_than(store, 0).await
 }
 
-/// Whether all databases together contain more than `limit` keys, counting values in transit. The scan stops as soon as the answer
-/// is known.
+/// Whether all databases together contain more than `limit` keys. The scan stops as soon as the answer is known.
 ///
 /// # Errors
 /// Returns the store's [`RequestError`].

@@ -108,7 +108,7 @@ pub fn may_have_siblings((key, object): &Entry) -> bool {
 /// key before, a plain write would turn the collection into a string.
 #[must_use]
 pub fn is_plain((key, object): &Entry) -> bool {
-    // At data level 1, a set or hash may remain when a concurrent string expires.
+    // A set or hash of data level 1 may remain when a concurrent string expires.
     let stays_string = |visible: Visible<'_>| {
         visible.kind == Kind::String && visible.expires_at_ms.is_none_or(|at_ms| !object.is_collection(at_ms))
     };

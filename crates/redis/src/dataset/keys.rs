@@ -11,7 +11,6 @@ use crate::collections::{is_page, referenced_collections};
 use crate::database::Database;
 use crate::keyspace::{ReadResult, Scope, Store};
 use crate::protocol::error::{CommandError, excerpt};
-use crate::protocol::unsupported::NEEDS_LEVEL_6;
 use crate::rdb::{IfExists, Item, restore_command};
 use crate::scripting::functions::{Functions, already_exists};
 use crate::scripting::libraries::parse_name;
@@ -25,10 +24,9 @@ use crate::transaction::watch::{state_hash, written_state_hash};
 use crate::types::expanded_bytes;
 use crate::types::string::{self, needs_chunks};
 use crate::types::value::Value;
-use annulus_store::hidden_keys::{is_library, is_moved_value};
+use annulus_store::hidden_keys::is_library;
 use bytes::Bytes;
 use dynamo::object::{Change, Condition, Expiry, Object, Outcome};
-use dynamo::ring::{DATA_LEVEL_3, DATA_LEVEL_MODULE_TYPES};
 use dynamo::token::slot;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -119,12 +117,11 @@ impl ItemConverter {
         Ok(None)
     }
 
-    /// Like [`add`](ItemConverter::add), but defers even small keys, and ignores function libraries. Also accepts the internal keys
-    /// that hold a value while a command such as `RENAME` [moves](super::MovedValues) it to another hash slot.
+    /// Like [`add`](ItemConverter::add), but defers even small keys, and ignores function libraries.
     pub fn add_deferred(&mut self, stored: Bytes, object: Object) {
         if is_page(&stored) {
             self.pages.insert(stored, object);
-        } else if Database::of_key(&stored).is_client_database() || is_moved_value(&stored) {
+        } else if Database::of_key(&stored).is_client_database() {
             self.deferred.push((stored, object));
         }
     }
@@ -161,7 +158,7 @@ fn to_item(pages: &SnapshotStore, stored: &Bytes, object: Object) -> Result<Opti
 /// # Errors
 /// Returns a [`PutError`] if the key was not restored.
 pub async fn put(store: &dyn KeyValue, item: &Item) -> Result<(), PutError> {
-    let (database, value) = check_storable(store, item)?;
+    let (database, value) = check_storable(item)?;
     let key = &item.key;
     let expires_at_ms = item.expires_at_ms;
     if let Value::String(string) = value
@@ -192,7 +189,7 @@ pub fn version_of(object: &Object, now_ms: u64) -> Option<u64> {
 /// # Errors
 /// Returns a [`PutError`] if the write failed.
 pub async fn put_if_unchanged(store: &dyn KeyValue, item: &Item, version: u64) -> Result<bool, PutError> {
-    let (database, value) = check_storable(store, item)?;
+    let (database, value) = check_storable(item)?;
     let key = &item.key;
     let commands = match value {
         Value::String(string) if !needs_chunks(store, string) => {
@@ -213,7 +210,7 @@ pub async fn put_if_unchanged(store: &dyn KeyValue, item: &Item, version: u64) -
 /// # Errors
 /// Returns a [`PutError`] if the write failed.
 pub async fn put_if_absent(store: &dyn KeyValue, item: &Item) -> Result<bool, PutError> {
-    let (database, value) = check_storable(store, item)?;
+    let (database, value) = check_storable(item)?;
     let key = &item.key;
     let scope = Scope { database, ..Scope::default() };
     let stored_key = database.stored_key(key);
@@ -246,17 +243,11 @@ pub async fn put_if_absent(store: &dyn KeyValue, item: &Item) -> Result<bool, Pu
 }
 
 /// Returns an item's database and value. Fails if Annulus cannot store them.
-fn check_storable<'a>(store: &dyn KeyValue, item: &'a Item) -> Result<(Database, &'a Value), PutError> {
+fn check_storable(item: &Item) -> Result<(Database, &Value), PutError> {
     let value = item
         .value
         .as_ref()
         .map_err(|type_name| PutError::Refused(format!("{type_name} cannot be stored in Annulus")))?;
-    if value.is_module_type() && store.level() < DATA_LEVEL_MODULE_TYPES {
-        return Err(PutError::Refused(format!("its type {NEEDS_LEVEL_6}")));
-    }
-    if store.level() < DATA_LEVEL_3 && value.has_expiring_fields() {
-        return Err(PutError::Refused(String::from("its expiring fields need data level 3")));
-    }
     let no_database = || PutError::Refused(String::from("there are only 16 databases"));
     Ok((Database::from_number(item.database).ok_or_else(no_database)?, value))
 }
@@ -374,7 +365,7 @@ pub async fn put_difference(
     item: &Item,
     (current, current_expiry_ms): &(Value, Option<u64>),
 ) -> Result<(), PutError> {
-    let (database, value) = check_storable(store, item)?;
+    let (database, value) = check_storable(item)?;
     let Some(mut commands) = difference(&item.key, current, value) else { return put(store, item).await };
     if item.expires_at_ms != *current_expiry_ms {
         commands.push(expiry_command(&item.key, item.expires_at_ms));

@@ -6,13 +6,11 @@
 //! * `entries` copies stored keys without converting them, for a continuous archive.
 //! * `siblings` reads and writes the concurrent values of a key.
 //! * `large` splits the write of a large value into several transactions.
-//! * `legacy` handles values that moved between hash slots during a backup, at data level 4 and below.
 
 mod current;
 mod entries;
 mod keys;
 mod large;
-mod legacy;
 mod restore_state;
 mod siblings;
 
@@ -26,7 +24,6 @@ pub use keys::{
     ItemConverter, PutError, is_large_bit_array, put, put_difference, put_if_absent, put_if_unchanged,
     put_libraries, read_chunked_string, version_of,
 };
-pub use legacy::{ConversionOrder, MovedValues};
 pub use restore_state::{
     RESTORE_MARKER, SWEEP_CHECK_INTERVAL, flag_slot, is_restoring_archive, is_slot_flagged, metadata, set_metadata,
 };

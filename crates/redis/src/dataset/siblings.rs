@@ -4,7 +4,7 @@ use crate::siblings::object_of;
 use crate::store::{Consistency, KeyValue, RequestError};
 use bytes::Bytes;
 use dynamo::object::{Object, Value};
-use dynamo::ring::{DATA_LEVEL_MARKED_OVERWRITES, Quorums};
+use dynamo::ring::Quorums;
 
 /// Reads a stored key from enough replicas to find every acknowledged write.
 ///
@@ -40,13 +40,11 @@ fn quorums(store: &dyn KeyValue) -> Result<Quorums, RequestError> {
 }
 
 /// Returns an object whose visible value is the newest live one, and the number of the other live values.
-///
-/// Below the data level that marks overwrites, a hidden sibling may be a `SET` that has lost to a `DEL`, so it stays hidden.
 #[must_use]
-pub fn newest_live(object: Object, now_ms: u64, level: u32) -> (Object, u64) {
+pub fn newest_live(object: Object, now_ms: u64) -> (Object, u64) {
     let hidden = object.hidden_siblings(now_ms).count() as u64;
     let newest = object.hidden_siblings(now_ms).max_by_key(|value| value.timestamp);
-    match newest.filter(|_| level >= DATA_LEVEL_MARKED_OVERWRITES && object.visible(now_ms).is_none()) {
+    match newest.filter(|_| object.visible(now_ms).is_none()) {
         Some(newest) => (object_of(newest), hidden - 1),
         None => (object, hidden),
     }

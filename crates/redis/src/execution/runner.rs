@@ -6,8 +6,7 @@
 //! A program may run several times, so it has no side effects other than its result. The Pub/Sub messages of its scripts are part
 //! of that result, and are published only after the transaction commits.
 
-use super::legacy::transfer;
-use super::sweep;
+use super::{old, sweep};
 use crate::catalogue::table::{Access, Id, Spec};
 use crate::clients::memory::Memory;
 use crate::commands::multi_key;
@@ -19,13 +18,12 @@ use crate::protocol::reply::{Protocol, Reply};
 use crate::scripting::lua;
 use crate::store::{CommandStore, ProgramOutcome, ProgramRunner, Snapshot, check_written_bytes, rewritten};
 use crate::transaction::command::{block_on, execute_command, lookup_command};
-use crate::transaction::messages::{Command, KeyTimestamp, ObjectWrite, ProgramResult, Transfer, WatchedKey};
+use crate::transaction::messages::{Command, ObjectWrite, ProgramResult, WatchedKey};
 use crate::transaction::program::{Commands, Program, RunOptions, Writes};
 use crate::transaction::snapshot_store::{ProgramEffects, SnapshotStore};
 use crate::users::acl_file;
 use crate::users::user::User;
 use bytes::Bytes;
-use dynamo::hlc::Hlc;
 use dynamo::object::{Object, WriteContext};
 use prost::Message;
 use quick_cache::sync::Cache;
@@ -144,7 +142,7 @@ impl Runner {
         let outcome = match Program::decode(program.clone()) {
             Ok(Program::Commands(commands)) => self.run_commands(interrupt_at, commands, snapshot)?,
             Ok(Program::Writes(writes)) => self.store_writes(&writes, snapshot),
-            Ok(Program::Transfer(transfer, options)) => self.run_transfer_step(&transfer, options, snapshot),
+            Ok(Program::FinishTransfer(intent)) => self.finish_transfer(&intent, snapshot),
             Ok(Program::SweepPages(pages)) => return Some(sweep::run(&pages, snapshot)),
             Ok(Program::ExpireFields(key, options)) => self.expire_fields(&key, options, snapshot),
             Ok(Program::Claim(key)) => claim(key, snapshot),
@@ -245,32 +243,18 @@ impl Runner {
         (!is_interrupted).then_some(reply)
     }
 
-    fn store_writes(&self, Writes { watched, writes, sources }: &Writes, snapshot: &Snapshot) -> Run {
+    fn store_writes(&self, Writes { watched, writes }: &Writes, snapshot: &Snapshot) -> Run {
         check_watched(watched, snapshot)?;
-        if sources.iter().any(|source| snapshot.objects.is_flushed(&source.key, Hlc(source.timestamp))) {
-            return Err(watched_changed());
-        }
         let store = self.store(snapshot, RunOptions::default());
         let applied = writes.iter().try_for_each(|write| apply_write(&store, write));
         applied.map_err(|error| failure(&error))?;
-        let mut finished = finish(store.finish(), Vec::new(), snapshot)?;
-        if !watched.is_empty() {
-            finished.result.write_timestamps =
-                finished.writes.iter().filter_map(|(key, object)| KeyTimestamp::of(key, object)).collect();
-        }
-        Ok(finished)
+        finish(store.finish(), Vec::new(), snapshot)
     }
 
-    fn run_transfer_step(&self, transfer: &Transfer, options: RunOptions, snapshot: &Snapshot) -> Run {
-        let protocol = protocol_of(&options);
-        let store = self.store(snapshot, options);
-        store.add_objects(&transfer.moved_objects);
-        let reply = transfer::run(&store, transfer).unwrap_or_else(Reply::from);
-        let mut effects = store.finish();
-        // Keep only the writes to the step's own slot. Any other write is to an object that was passed in from the source slot, and
-        // the next step deletes those objects anyway.
-        effects.writes.retain(|(key, _)| transfer.writes_to(key));
-        finish(effects, vec![reply.encoded(protocol)], snapshot)
+    fn finish_transfer(&self, intent: &Bytes, snapshot: &Snapshot) -> Run {
+        let store = self.store(snapshot, RunOptions { multi_slot: true, ..RunOptions::default() });
+        let rescued = old::finish_transfer(&store, intent).inspect_err(|error| store.abort(error));
+        finish(store.finish(), Vec::from_iter(rescued), snapshot)
     }
 
     fn expire_fields(&self, key: &Bytes, options: RunOptions, snapshot: &Snapshot) -> Run {
@@ -283,10 +267,10 @@ impl Runner {
 
 fn claim(key: Bytes, snapshot: &Snapshot) -> Run {
     let object = snapshot.objects.get(&key).ok_or_else(|| ProgramOutcome::NeedsKeys(vec![key.clone()]))?;
-    let WriteContext { actor, timestamp, now_ms, level } = snapshot.write_context;
+    let WriteContext { actor, timestamp, now_ms } = snapshot.write_context;
     let claimed = object.needs_claim(now_ms).then(|| object.clone().claimed(actor, timestamp));
     let as_read = snapshot.objects.without_flushed(&key, claimed.as_ref().unwrap_or(&object).clone());
-    let watched = WatchedKey::of(key.clone(), &as_read, now_ms, level);
+    let watched = WatchedKey::of(key.clone(), &as_read, now_ms);
     let result = ProgramResult { replies: vec![watched.encode_to_vec().into()], ..ProgramResult::default() };
     let writes = claimed.map(|claimed| (key, rewritten(&object, claimed))).into_iter().collect();
     Ok(Finished { result, writes, ..Finished::default() })
@@ -358,12 +342,13 @@ fn failure(error: &CommandError) -> ProgramOutcome {
 mod tests {
     use super::*;
     use crate::store::placeholder_actor;
+    use dynamo::hlc::Hlc;
     use std::collections::HashMap;
 
     #[tokio::test(start_paused = true)]
     async fn command_on_many_elements_is_not_short() {
         let runner = Runner::new(Arc::default());
-        let write_context = WriteContext { actor: placeholder_actor(), timestamp: Hlc(0), now_ms: 0, level: 6 };
+        let write_context = WriteContext { actor: placeholder_actor(), timestamp: Hlc(0), now_ms: 0 };
         let snapshot = |objects: Vec<(Bytes, Object)>| Snapshot {
             objects: Arc::new(HashMap::<Bytes, Object>::from_iter(objects)),
             slot: None,
@@ -396,7 +381,7 @@ mod tests {
     #[test]
     fn script_counts_as_long_until_it_has_run_quickly() {
         let runner = Runner::new(Arc::default());
-        let write_context = WriteContext { actor: placeholder_actor(), timestamp: Hlc(0), now_ms: 0, level: 6 };
+        let write_context = WriteContext { actor: placeholder_actor(), timestamp: Hlc(0), now_ms: 0 };
         let snapshot = Snapshot { objects: Arc::new(HashMap::new()), slot: None, write_context };
         let [endless, quick] = ["loop", "return"].map(|action| {
             let arguments = ["EVAL", "while ARGV[1] == 'loop' do end", "0", action].map(Bytes::from).into();

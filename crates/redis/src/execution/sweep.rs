@@ -193,7 +193,7 @@ mod tests {
         let page_zero = written_at(1, Payload::Bytes(name.clone()), None);
         let mut objects = HashMap::from([(page_key(0), page_zero), (page_key(3), page)]);
         let (actor, timestamp) = (Actor { incarnation: 2, birth: 2 }, Hlc::from_wall(1000));
-        let write_context = WriteContext { actor, timestamp, now_ms: 1000, level: dynamo::ring::DATA_LEVEL_MAX };
+        let write_context = WriteContext { actor, timestamp, now_ms: 1000 };
         let snapshot_of = |objects: &HashMap<Bytes, Object>| Snapshot {
             objects: Arc::new(objects.clone()),
             slot: Some(1),

@@ -152,7 +152,7 @@ pub(crate) struct Report {
     pub(crate) settings: Option<Settings>,
     #[prost(bool, tag = "6")]
     pub(crate) is_active: bool,
-    /// The expensive requests, in a response to `Recent`. Nodes of version 0.10.0 and earlier report none.
+    /// The expensive requests, in a response to `Recent`.
     #[prost(message, repeated, tag = "7")]
     pub(crate) expensive: Vec<ExpensiveRequests>,
 }

@@ -48,7 +48,7 @@ pub(crate) fn answer(server: &Server, session: &Session, arguments: &[Bytes]) ->
             if !CATEGORIES.iter().any(|known| known.as_bytes() == lowercase) {
                 return Err(CommandError::Other(format!("ERR Unknown category '{}'", excerpt(Some(category)))));
             }
-            command::names_in_category(server.store.level(), &lowercase)
+            command::names_in_category(&lowercase)
         }
         (b"setuser" | b"deluser" | b"load" | b"save" | b"log", _) => {
             return Err(CommandError::Unsupported {

@@ -16,31 +16,30 @@ use bytes::Bytes;
 const NO_KEY_RANGE: (usize, i64, usize) = (0, 0, 0);
 
 /// `COMMAND [COUNT | INFO [name …] | DOCS [name …] | LIST [FILTERBY PATTERN pattern] | GETKEYS command …]`
-pub(crate) fn answer(level: u32, arguments: &[Bytes]) -> Result<Reply, CommandError> {
-    let find = |name: &Bytes| Spec::find(name).filter(|spec| spec.is_listed_at(level));
+pub(crate) fn answer(arguments: &[Bytes]) -> Result<Reply, CommandError> {
     let Some(subcommand) = arguments.get(1) else {
-        return Ok(Reply::Array(listed(level).map(describe_command).collect()));
+        return Ok(Reply::Array(COMMANDS.iter().map(describe_command).collect()));
     };
     let lower = subcommand.to_ascii_lowercase();
     match (lower.as_slice(), &arguments[2..]) {
-        (b"count", []) => Ok(Reply::count(listed(level).count())),
-        (b"info", []) => Ok(Reply::Array(listed(level).map(describe_command).collect())),
+        (b"count", []) => Ok(Reply::count(COMMANDS.len())),
+        (b"info", []) => Ok(Reply::Array(COMMANDS.iter().map(describe_command).collect())),
         (b"info", names) => {
-            let describe = |name: &Bytes| find(name).map_or(Reply::Null, describe_command);
+            let describe = |name: &Bytes| Spec::find(name).map_or(Reply::Null, describe_command);
             Ok(Reply::Array(names.iter().map(describe).collect()))
         }
-        (b"docs", []) => Ok(Reply::Map(listed(level).map(command_docs).collect())),
-        (b"docs", names) => Ok(Reply::Map(names.iter().filter_map(find).map(command_docs).collect())),
-        (b"list", []) => Ok(names_matching(level, |_, _, _| true)),
+        (b"docs", []) => Ok(Reply::Map(COMMANDS.iter().map(command_docs).collect())),
+        (b"docs", names) => {
+            Ok(Reply::Map(names.iter().filter_map(|name| Spec::find(name)).map(command_docs).collect()))
+        }
+        (b"list", []) => Ok(names_matching(|_, _, _| true)),
         (b"list", [filter, kind, value]) if filter.eq_ignore_ascii_case(b"filterby") => {
             let kind = kind.to_ascii_lowercase();
             let value = value.to_ascii_lowercase();
             match kind.as_slice() {
-                b"pattern" => {
-                    Ok(names_matching(level, |_, _, candidate| glob::matches(&value, candidate.as_bytes())))
-                }
-                b"aclcat" => Ok(names_in_category(level, &value)),
-                b"module" => Ok(names_matching(level, |spec, _, _| Some(spec.group) == command_group(&value))),
+                b"pattern" => Ok(names_matching(|_, _, candidate| glob::matches(&value, candidate.as_bytes()))),
+                b"aclcat" => Ok(names_in_category(&value)),
+                b"module" => Ok(names_matching(|spec, _, _| Some(spec.group) == command_group(&value))),
                 _ => Err(CommandError::Syntax),
             }
         }
@@ -59,22 +58,18 @@ pub(crate) fn answer(level: u32, arguments: &[Bytes]) -> Result<Reply, CommandEr
     }
 }
 
-fn listed(level: u32) -> impl Iterator<Item = &'static Spec> {
-    COMMANDS.iter().filter(move |spec| spec.is_listed_at(level))
-}
-
 /// Returns the names of the supported commands and subcommands in an ACL category.
-pub(crate) fn names_in_category(level: u32, category: &[u8]) -> Reply {
-    names_matching(level, |spec, subcommand, _| {
+pub(crate) fn names_in_category(category: &[u8]) -> Reply {
+    names_matching(|spec, subcommand, _| {
         categories(spec, subcommand).iter().any(|name| name.as_bytes() == category)
     })
 }
 
 /// Returns the names of the supported commands and subcommands that pass a filter. `filter` gets the command, the subcommand and
 /// the full name, such as `client|list`.
-fn names_matching(level: u32, filter: impl Fn(&Spec, Option<&str>, &str) -> bool) -> Reply {
+fn names_matching(filter: impl Fn(&Spec, Option<&str>, &str) -> bool) -> Reply {
     let mut names = Vec::new();
-    for spec in listed(level) {
+    for spec in COMMANDS {
         names.extend(filter(spec, None, spec.name).then(|| Reply::Word(spec.name)));
         for subcommand in subcommands::supported(spec.name) {
             let name = format!("{}|{subcommand}", spec.name);

@@ -8,12 +8,10 @@ use crate::glob;
 use crate::protocol::error::{CommandError, excerpt};
 use crate::protocol::parse::integer;
 use crate::protocol::reply::Reply;
-use crate::protocol::unsupported::NEEDS_LEVEL_6;
 use crate::state::server::Server;
 use crate::state::slow_log::SlowLog;
 use crate::store::eviction_policy;
 use bytes::Bytes;
-use dynamo::ring::DATA_LEVEL_6;
 use dynamo::ring::EvictionOrder;
 
 /// Executes `CONFIG GET`, `SET`, `RESETSTAT` or `HELP` on this node.
@@ -106,14 +104,7 @@ fn set(server: &Server, pairs: &[Bytes]) -> Result<Reply, CommandError> {
                 updates.push((SLOW_LOG_LENGTH, length.ok_or_else(|| not_settable(name))?));
             }
             NOTIFICATIONS => {
-                let classes = EventClasses::parse(&pair[1]).ok_or_else(|| failed(UNKNOWN_CLASS))?;
-                // A node of version 0.6.0 would ignore the whole setting.
-                if classes.has_fields() && server.store.level() < DATA_LEVEL_6 {
-                    return Err(CommandError::Unsupported {
-                        command: format!("{NOTIFICATIONS} T"),
-                        reason: NEEDS_LEVEL_6,
-                    });
-                }
+                EventClasses::parse(&pair[1]).ok_or_else(|| failed(UNKNOWN_CLASS))?;
             }
             _ if IGNORED_SETTINGS.iter().any(|(known, _)| known == name) => drop(number?),
             // An alias of the current policy is the same value.

@@ -61,7 +61,7 @@ fn sections(server: &Server, overview: &Overview) -> Vec<(&'static str, Fields)>
         ("Stats", counters(server, overview)),
         ("Replication", replication(overview)),
         ("CPU", cpu_seconds()),
-        ("Modules", super::modules::info(server.store.level())),
+        ("Modules", super::modules::info()),
         (
             "Cluster",
             vec![("cluster_enabled", u8::from(!server.store.limits().redis.report_standalone).to_string())],

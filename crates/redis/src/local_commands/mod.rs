@@ -52,7 +52,7 @@ pub(crate) fn answer(
         Id::Role => Ok(Reply::Array(vec![Reply::Word("master"), Reply::Integer(0), Reply::Array(Vec::new())])),
         Id::Slowlog => server.slow_log.answer(arguments),
         Id::Latency => latency::answer(server, arguments),
-        Id::Module => modules::answer(server.store.level(), arguments),
+        Id::Module => modules::answer(arguments),
         Id::Monitor => monitor(server, client, session),
         Id::Lastsave => Ok(Reply::number(server.store.now_ms() / 1000)),
         Id::Select => select(session, &arguments[1]),
@@ -64,7 +64,7 @@ pub(crate) fn answer(
         Id::Annulus => annulus::answer(server, session, arguments),
         Id::Asking | Id::Quit | Id::Readonly | Id::Readwrite => Ok(Reply::OK),
         Id::Client => client::answer(server, client, session, arguments),
-        Id::Command => command::answer(server.store.level(), arguments),
+        Id::Command => command::answer(arguments),
         Id::Cluster => cluster::answer(server, client, arguments),
         Id::Config => config::answer(server, arguments),
         Id::Info => Ok(info::answer(server, session.user.as_deref(), &arguments[1..])),
@@ -130,7 +130,7 @@ fn hello(
         (Reply::Word("id"), Reply::number(client.id)),
         (Reply::Word("mode"), Reply::Word("standalone")),
         (Reply::Word("role"), Reply::Word("master")),
-        (Reply::Word("modules"), modules::list(server.store.level())),
+        (Reply::Word("modules"), modules::list()),
     ];
     fields.extend(server.store.zone().map(|zone| (Reply::Word("availability_zone"), Reply::Text(zone))));
     Ok(Reply::Map(fields))

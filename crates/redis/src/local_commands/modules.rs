@@ -3,21 +3,20 @@
 use crate::protocol::error::{CommandError, excerpt};
 use crate::protocol::reply::Reply;
 use bytes::Bytes;
-use dynamo::ring::DATA_LEVEL_MODULE_TYPES;
 
 /// The name of each module, and the group of its commands.
 const MODULES: [(&str, &str); 2] = [("ReJSON", "json"), ("bf", "bloom")];
 /// Version 2.8.0, which accompanies Redis 7.4.
 const VERSION: i64 = 20_800;
 
-fn names(level: u32) -> impl Iterator<Item = &'static str> {
-    MODULES.into_iter().map(|(name, _)| name).filter(move |_| level >= DATA_LEVEL_MODULE_TYPES)
+fn names() -> impl Iterator<Item = &'static str> {
+    MODULES.into_iter().map(|(name, _)| name)
 }
 
 /// `MODULE LIST`
-pub(super) fn answer(level: u32, arguments: &[Bytes]) -> Result<Reply, CommandError> {
+pub(super) fn answer(arguments: &[Bytes]) -> Result<Reply, CommandError> {
     match &arguments[1..] {
-        [subcommand] if subcommand.eq_ignore_ascii_case(b"list") => Ok(list(level)),
+        [subcommand] if subcommand.eq_ignore_ascii_case(b"list") => Ok(list()),
         [subcommand, ..] => Err(CommandError::Unsupported {
             command: format!("module {}", excerpt(Some(subcommand)).to_ascii_lowercase()),
             reason: "is not available: nodes do not load modules",
@@ -26,8 +25,8 @@ pub(super) fn answer(level: u32, arguments: &[Bytes]) -> Result<Reply, CommandEr
     }
 }
 
-/// Describes the modules that are available at a data level.
-pub(super) fn list(level: u32) -> Reply {
+/// Describes the modules.
+pub(super) fn list() -> Reply {
     let describe = |name| {
         Reply::Map(vec![
             (Reply::Word("name"), Reply::Word(name)),
@@ -36,13 +35,13 @@ pub(super) fn list(level: u32) -> Reply {
             (Reply::Word("args"), Reply::Array(Vec::new())),
         ])
     };
-    Reply::Array(names(level).map(describe).collect())
+    Reply::Array(names().map(describe).collect())
 }
 
 /// Returns the fields of `INFO modules`.
-pub(super) fn info(level: u32) -> Vec<(&'static str, String)> {
+pub(super) fn info() -> Vec<(&'static str, String)> {
     let describe = |name| format!("name={name},ver={VERSION},api=1,filters=0,usedby=[],using=[],options=[]");
-    names(level).map(|name| ("module", describe(name))).collect()
+    names().map(|name| ("module", describe(name))).collect()
 }
 
 /// Returns the group of a module's commands.

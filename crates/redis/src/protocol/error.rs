@@ -52,9 +52,6 @@ pub(crate) enum CommandError {
     /// For this key, the command needs several store calls, and must execute again as a program. No client sees this error.
     #[error("ERR the command must execute in a transaction")]
     NeedsProgram,
-    /// The slot's leader runs version 0.11.0, which cannot list or flush a database in a program. No client sees this error.
-    #[error("ERR the leader of the hash slot cannot execute the transaction")]
-    OlderLeader,
     /// Too little client memory is free to expand a value. Nothing was written.
     #[error(
         "OVERLOADED not enough memory for a large value ({bytes} bytes); nothing was written, try again later"
@@ -310,7 +307,6 @@ fn refusal_message(refusal: &Refusal) -> String {
     match refusal {
         Refusal::WrongKind => CommandError::WrongType.to_string(),
         Refusal::NotInteger => CommandError::NotInteger.to_string(),
-        Refusal::FieldNotInteger => String::from("ERR hash value is not an integer"),
         Refusal::Overflow => String::from("ERR increment or decrement would overflow"),
         Refusal::TooLarge { bytes, bytes_max } => value_too_large(bytes, bytes_max),
     }

@@ -18,14 +18,6 @@ struct Family {
     reason: &'static str,
 }
 
-/// The reason for rejecting hash field expiry below data level 3.
-pub(crate) const EXPIRING_FIELDS: &str =
-    "needs spec.dataLevel 3: set it once all nodes run this version and you will not roll back";
-
-/// The reason for rejecting a type, command or option that version 0.6.0 does not have, below data level 6.
-pub(crate) const NEEDS_LEVEL_6: &str =
-    "needs spec.dataLevel 6: set it once all nodes run this version and you will not roll back";
-
 /// The reason for rejecting the script debugger.
 pub(crate) const DEBUGGER: &str = "is not available: scripts cannot run for longer than one second";
 

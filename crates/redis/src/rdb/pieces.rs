@@ -69,12 +69,7 @@ pub struct Piece {
 impl Piece {
     /// Adds a key, which must not be in any other piece. `expires_at_ms` is in milliseconds since 1970.
     pub fn push(&mut self, database: u64, key: &[u8], value: &Value, expires_at_ms: Option<u64>) {
-        self.push_uncounted(database, key, value, expires_at_ms);
         self.keys += 1;
-    }
-
-    /// Adds a key without counting it in [`keys`](Piece::keys).
-    pub fn push_uncounted(&mut self, database: u64, key: &[u8], value: &Value, expires_at_ms: Option<u64>) {
         let select = (self.database.replace(database) != Some(database)).then_some(database);
         encode_key(select, key, value, expires_at_ms, |chunk| self.bytes.put_slice(chunk));
     }

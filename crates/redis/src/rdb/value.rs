@@ -41,7 +41,7 @@ pub(super) fn read<R: Read>(input: &mut Reader<R>, kind: u8, version: u32) -> Re
         STRING => Value::String(from_redis_format(input.string()?)),
         LIST => Value::List(input.repeated(Reader::string)?),
         SET => Value::Set(input.repeated(Reader::string)?),
-        ZSET => Value::SortedSet(input.repeated(|input| Ok((input.string()?, legacy_score(input)?)))?),
+        ZSET => Value::SortedSet(input.repeated(|input| Ok((input.string()?, text_score(input)?)))?),
         HASH => hash(input.repeated(|input| Ok((input.string()?, input.string()?)))?),
         ZSET_2 => {
             Value::SortedSet(input.repeated(|input| Ok((input.string()?, f64::from_le_bytes(input.array()?))))?)
@@ -96,7 +96,7 @@ fn parse_score(score: &[u8]) -> Result<f64, RdbError> {
 }
 
 /// Reads a score in the oldest encoding: as text, or as a single special byte for NaN and the infinities.
-fn legacy_score<R: Read>(input: &mut Reader<R>) -> Result<f64, RdbError> {
+fn text_score<R: Read>(input: &mut Reader<R>) -> Result<f64, RdbError> {
     match input.byte()? {
         253 => Err(RdbError::Corrupt("a score is not a number")),
         254 => Ok(f64::INFINITY),

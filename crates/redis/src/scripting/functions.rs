@@ -1,4 +1,4 @@
-//! The FUNCTION command, and the translation of FCALL to EVAL. Unlike FCALL, EVAL is supported by nodes of every release.
+//! The FUNCTION command, and the translation of FCALL to EVAL.
 //!
 //! Each library's code is stored under a key in the internal database for scripts. An *index* key there lists the libraries by
 //! SHA-1. All of these keys are in one hash slot, so that they change atomically. Each FCALL reads the index from a majority, as a
@@ -144,7 +144,7 @@ impl Libraries {
         let watched =
             vec![WatchedKey { key: stored_key(INDEX_KEY), state: self.index_hash, ..WatchedKey::default() }];
         // A transaction that applies the writes only if the index is unchanged, like WATCH.
-        let program = Program::Writes(Writes { watched, writes, sources: Vec::new() });
+        let program = Program::Writes(Writes { watched, writes });
         let answer = store.transact(keys, program.encode(), Consistency::default()).await?;
         Ok(!ProgramResult::parse(answer)?.watched_changed)
     }
@@ -425,7 +425,6 @@ mod tests {
     use annulus_store::hidden_keys::is_library;
     use std::collections::HashMap;
 
-    /// The translation is needed because a node of an earlier release, which does not support FCALL, may execute the call.
     #[test]
     fn fcall_is_translated_to_eval() {
         let code = Bytes::from("#!lua name=mine\nredis.register_function('f', function() end)");

@@ -8,7 +8,6 @@ use super::functions::Functions;
 use crate::catalogue::help;
 use crate::catalogue::table::{Id, Spec};
 use crate::commands::concurrent_reads::read_each;
-use crate::commands::legacy::as_zadd;
 use crate::database::Database;
 use crate::keyspace::Store;
 use crate::protocol::error::{CommandError, excerpt};
@@ -20,6 +19,9 @@ use crate::users::user::{User, tenant_name};
 use bytes::Bytes;
 use dynamo::object::Change;
 use std::sync::Arc;
+
+/// The length of a SHA-1 in hexadecimal.
+const SHA_BYTES: usize = 40;
 
 /// This node's caches of function libraries and of scripts.
 #[derive(Debug)]
@@ -64,13 +66,16 @@ impl Scripts {
 
     async fn flush(&self, store: &dyn KeyValue) -> Result<(), CommandError> {
         let database = scripts_database(store);
-        let sets: Vec<Bytes> = (0..=u8::MAX).map(|first| index_key(&format!("{first:02x}"))).collect();
+        // Versions up to 0.11.0 listed scripts in sets of data level 1, with the prefix `loaded`.
+        let indexes = (0..=u8::MAX).map(|first| format!("{first:02x}"));
+        let indexes =
+            Vec::from_iter(indexes.flat_map(|digits| [index_key(&digits), format!("loaded:{digits}").into()]));
         let mut keys = Vec::new();
-        read_each(&database, sets.iter(), |index, set| {
-            // `visible` is `None` if the set does not exist.
-            if let Some(set) = set.visible() {
-                keys.extend(set.members().cloned());
-                keys.push(sets[index].clone());
+        read_each(&database, indexes.iter(), |position, found| {
+            if let Some(index) = found.visible() {
+                keys.extend(index.string().chunks(SHA_BYTES).map(Bytes::copy_from_slice));
+                keys.extend(index.members().cloned());
+                keys.push(indexes[position].clone());
             }
             Ok(())
         })
@@ -89,14 +94,23 @@ pub(crate) fn scripts_database(store: &dyn KeyValue) -> Store<'_> {
     Store::for_database(store, Database::SCRIPTS)
 }
 
-/// Returns the key of the index set for this SHA-1. Index sets list the stored scripts, so that SCRIPT FLUSH can find them. There
-/// are 256, selected by the first two hexadecimal digits, because at data level 1 a single set holds only about 15,000 members.
+/// Returns the key of the index for this SHA-1. An index is a string of the SHA-1s of stored scripts, so that SCRIPT FLUSH can find
+/// them. There are 256, selected by the first two hexadecimal digits, so that each stays short.
 fn index_key(sha: &str) -> Bytes {
-    Bytes::from(format!("loaded:{sha:.2}"))
+    Bytes::from(format!("listed:{sha:.2}"))
 }
 
-/// Translates EVALSHA and FCALL to the equivalent EVAL. Also translates GEOADD to ZADD, because nodes of every release support ZADD.
-/// Returns other commands unchanged. For EVAL, caches the script.
+/// Adds a SHA-1 to its index, unless it is there.
+async fn add_to_index(store: &Store<'_>, sha: &str) -> Result<(), CommandError> {
+    let key = index_key(sha);
+    let index = store.read(&key).await?.string()?.unwrap_or_default();
+    if !index.chunks(SHA_BYTES).any(|listed| listed == sha.as_bytes()) {
+        store.change(&key, Change::Append(sha.to_owned().into())).await?;
+    }
+    Ok(())
+}
+
+/// Translates EVALSHA and FCALL to the equivalent EVAL. Returns other commands unchanged. For EVAL, caches the script.
 pub(crate) async fn translate(
     scripts: &Scripts,
     store: &dyn KeyValue,
@@ -112,7 +126,6 @@ pub(crate) async fn translate(
             return Ok(arguments);
         }
         Id::Fcall | Id::FcallRo => return scripts.functions.translate_fcall(store, spec.id, arguments).await,
-        Id::Geoadd => return Ok(as_zadd(arguments)),
         _ => return Ok(arguments),
     };
     let text = scripts.find(store, user, &arguments[1]).await?;
@@ -139,8 +152,8 @@ pub(crate) async fn execute(
             let script = Script::new(tenant_name(user), text.clone(), scripts.load_time_ms(store));
             let sha = script.digest.to_string();
             let store = scripts_database(store);
-            // Add the SHA-1 to its index set first, so that SCRIPT FLUSH can find every stored script.
-            store.change(&index_key(&sha), Change::AddMembers(vec![Bytes::from(sha.clone())])).await?;
+            // Add the SHA-1 to its index first, so that SCRIPT FLUSH can find every stored script.
+            add_to_index(&store, &sha).await?;
             store.overwrite(Bytes::from(sha.clone()), text.clone(), /* expires_at_ms */ None).await?;
             scripts.cache.insert_stored(script);
             Ok(Reply::Text(sha))

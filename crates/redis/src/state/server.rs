@@ -12,14 +12,12 @@ use crate::broker::{Broker, Delivery, INVALIDATION_CHANNEL, Message};
 use crate::clients::memory::Memory;
 use crate::clients::metrics::FrontEndMetrics;
 use crate::config::{CrossSlotTransactions, PipelineOrder};
-use crate::execution::legacy::across_slots::CrossSlotExecutor;
 use crate::hot_keys::HotKeys;
 use crate::protocol::reply::Reply;
 use crate::scripting::scripts::Scripts;
 use crate::store::KeyValue;
 use crate::users::acl::{Acl, LoginState};
 use bytes::Bytes;
-use dynamo::ring::DATA_LEVEL_ATOMIC;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use tokio::sync::Semaphore;
@@ -58,26 +56,14 @@ pub(crate) struct Server {
     pub(crate) home_slots: HomeSlots,
     /// Makes large transactions that share hash slots take turns.
     pub(crate) large_transactions: LargeTransactions,
-    /// Runs programs over several hash slots below data level 5.
-    pub(crate) across_slots: Arc<CrossSlotExecutor>,
     /// When the server started, in milliseconds since 1970.
     pub(crate) started_ms: u64,
 }
 
 impl Server {
     /// Returns how transactions over several hash slots execute: atomically, one slot at a time (`Batch`), or not at all.
-    ///
-    /// Atomicity requires `DATA_LEVEL_ATOMIC` (5). `Atomic` is the default only in a ring that was created at level 5 or higher.
     pub(crate) fn cross_slot_transactions(&self) -> CrossSlotTransactions {
-        let was_created_atomic =
-            || self.store.ring().is_some_and(|view| view.ring().created_at_level >= Some(DATA_LEVEL_ATOMIC));
-        match self.store.limits().redis.cross_slot_transactions {
-            Some(CrossSlotTransactions::Refuse) => CrossSlotTransactions::Refuse,
-            _ if self.store.level() < DATA_LEVEL_ATOMIC => CrossSlotTransactions::Batch,
-            Some(setting) => setting,
-            None if was_created_atomic() => CrossSlotTransactions::Atomic,
-            None => CrossSlotTransactions::Batch,
-        }
+        self.store.limits().redis.cross_slot_transactions
     }
 
     /// Returns which of a connection's writes take effect in order.
@@ -90,12 +76,7 @@ impl Server {
 
     /// Whether transactions over several hash slots are refused.
     pub(crate) fn refuses_cross_slot(&self) -> bool {
-        self.store.limits().redis.cross_slot_transactions == Some(CrossSlotTransactions::Refuse)
-    }
-
-    /// Whether a program can access keys in several hash slots as one atomic transaction.
-    pub(crate) fn is_atomic_across_slots(&self) -> bool {
-        self.store.level() >= DATA_LEVEL_ATOMIC && !self.refuses_cross_slot()
+        self.cross_slot_transactions() == CrossSlotTransactions::Refuse
     }
 
     /// Applies changes of users to their connections. This runs periodically. A single check at the time of the change could miss a

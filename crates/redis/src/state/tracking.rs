@@ -4,8 +4,7 @@
 //! Clients must tolerate this, because Redis also invalidates unchanged keys when its tracking table is full. A cached key that any
 //! client writes through this node is invalidated immediately.
 //!
-//! With `BCAST`, this node does not know which keys the client caches, so replicas report all changed keys to this node. Nodes of
-//! older versions do not report changes. While an older node is up, the client's whole cache is invalidated every [`CACHE_TTL`].
+//! With `BCAST`, this node does not know which keys the client caches, so replicas report all changed keys to this node.
 
 use crate::broker::cached_keys::CachedKeys;
 use crate::broker::{Delivery, Mailbox};
@@ -109,16 +108,9 @@ impl Tracking {
 
     /// Returns the next invalidation. If none is due, returns `None` and arranges for the task to be woken when one is.
     ///
-    /// `first_unanswered` is the sequence number of the first command that has no reply yet. `all_nodes_report` is whether all
-    /// nodes report their changed keys for `BCAST`.
-    pub(crate) fn poll(
-        &mut self,
-        cx: &mut Context<'_>,
-        first_unanswered: u64,
-        all_nodes_report: bool,
-    ) -> Option<Invalidation> {
-        let is_broadcast = self.options.mode == Some(TrackingMode::Broadcast);
-        if !is_broadcast && self.cached_count() == 0 {
+    /// `first_unanswered` is the sequence number of the first command that has no reply yet.
+    pub(crate) fn poll(&mut self, cx: &mut Context<'_>, first_unanswered: u64) -> Option<Invalidation> {
+        if self.cached_count() == 0 {
             // Writes may have invalidated all cached keys. Drop the timer that was set for these keys, or it would
             // invalidate the next cached key too early.
             self.timer = None;
@@ -136,16 +128,10 @@ impl Tracking {
         if !written.is_empty() {
             return Some(Invalidation::Keys(written));
         }
-        while is_broadcast || self.cached_count() > 0 {
+        if self.cached_count() > 0 {
             let timer = self.timer.get_or_insert_with(|| Box::pin(sleep(CACHE_TTL)));
-            if timer.as_mut().poll(cx).is_pending() && self.cached_count() < KEYS_MAX {
-                break;
-            }
-            self.timer = None;
-            if is_broadcast && !all_nodes_report {
-                return Some(Invalidation::All);
-            }
-            if self.cached_count() > 0 {
+            if timer.as_mut().poll(cx).is_ready() || self.cached_count() >= KEYS_MAX {
+                self.timer = None;
                 return Some(Invalidation::Keys(self.take_cached()));
             }
         }

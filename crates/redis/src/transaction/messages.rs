@@ -2,7 +2,6 @@
 //!
 //! The object's *visible value* is the value that a read returns.
 
-use super::legacy;
 use crate::broker;
 use crate::broker::events::KeyEvent;
 use crate::catalogue::table::Id;
@@ -12,63 +11,8 @@ use crate::protocol::error::{AbortCause, CommandError};
 use crate::store::{KeyValue, RequestError, publish_paced};
 use crate::users::user::{User, tenant_name};
 use bytes::Bytes;
-use dynamo::hlc::Hlc;
 use dynamo::object::{CodecError, Object};
 use prost::Message;
-
-/// A key and the timestamp of its last write.
-#[derive(Clone, PartialEq, Message)]
-pub(crate) struct KeyTimestamp {
-    /// The stored key.
-    #[prost(bytes = "bytes", tag = "1")]
-    pub(crate) key: Bytes,
-    /// The timestamp of its value.
-    #[prost(fixed64, tag = "2")]
-    pub(crate) timestamp: u64,
-}
-
-/// One step of a *transfer*: a command such as `RENAME` or `LMOVE` that moves a value between two hash slots, with a separate
-/// single-slot transaction for each [`Step`]. See `execution/legacy/transfer.rs`.
-#[derive(Clone, PartialEq, Message)]
-pub(crate) struct Transfer {
-    /// The transfer's unique ID.
-    #[prost(fixed64, tag = "1")]
-    pub(crate) id: u64,
-    #[prost(message, optional, tag = "2")]
-    pub(crate) command: Option<Command>,
-    #[prost(enumeration = "Step", tag = "3")]
-    pub(crate) step: i32,
-    /// For `Put`: the value that `Take` removed from the source key, and its pages.
-    #[prost(message, repeated, tag = "4")]
-    pub(crate) moved_objects: Vec<ObjectWrite>,
-    /// For `Put`: an encoded error reply, if the sender already knows that the value cannot be written to the destination. If this
-    /// field is empty, `Put` attempts the write.
-    #[prost(bytes = "bytes", tag = "5")]
-    pub(crate) refusal: Bytes,
-    /// When the transfer started, in milliseconds since 1970. A `Put` that runs long after this time is *late*, and does not replace
-    /// a destination key that has been written since the start. Zero makes the `Put` late regardless of clocks.
-    #[prost(fixed64, tag = "6")]
-    pub(crate) started_ms: u64,
-    /// The timestamp of the destination key at the start, or zero if it had none.
-    #[prost(fixed64, tag = "7")]
-    pub(crate) target_timestamp: u64,
-    /// Whether the destination had a live value when the transfer started. `Put` needs this if it finds no object
-    /// at the destination. If the field is `true`, the destination has been deleted since the start. If it is
-    /// `false`, the missing object proves nothing, because an old tombstone may have been garbage-collected.
-    #[prost(bool, tag = "8")]
-    pub(crate) target_existed: bool,
-}
-
-/// A step of a transfer.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
-pub(crate) enum Step {
-    /// Moves the value from the source key to a hidden key.
-    Take = 0,
-    /// Writes the value to the destination key in the other slot.
-    Put = 1,
-    /// Returns the value to the source key, because the destination refused it.
-    Revert = 2,
-}
 
 /// A call of `KEYS`, `SCAN`, `DBSIZE` or `RANDOMKEY` in a program, and its result. A program cannot list keys itself, so the sender does.
 /// If a script makes the call, the program returns it in [`ProgramResult::missing_listings`], and the sender sends the program again.
@@ -121,7 +65,7 @@ pub(crate) struct ObjectWrite {
     pub(crate) object: Bytes,
 }
 
-/// A key that must be unchanged for the program to execute.
+/// A key that must be unchanged for the program to execute. Tag 3 is reserved.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct WatchedKey {
     /// The stored key.
@@ -130,13 +74,8 @@ pub(crate) struct WatchedKey {
     /// The expected [`state_hash`](super::watch::state_hash), which covers the key's value and timestamp.
     #[prost(fixed64, tag = "2")]
     pub(crate) state: u64,
-    /// Whether `state` is a [`content_hash`](super::watch::content_hash) instead, which omits the timestamp. Nodes below data level
-    /// 4 do not support this.
-    #[prost(bool, tag = "3")]
-    pub(crate) is_content_hash: bool,
     /// Set if the key was missing when it was read. No write of the key up to that read has a later timestamp than
-    /// this. `state` is then a hash of the key's version vector. Nodes below data level 6 do not support this
-    /// field.
+    /// this. `state` is then a hash of the key's version vector.
     #[prost(uint64, optional, tag = "4")]
     pub(crate) missing_since: Option<u64>,
 }
@@ -152,7 +91,7 @@ pub(crate) struct Command {
     pub(crate) database: u32,
 }
 
-/// The result of a program.
+/// The result of a program. Tag 8 is reserved.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct ProgramResult {
     /// Whether a watched key had changed, in which case nothing was executed.
@@ -177,11 +116,7 @@ pub(crate) struct ProgramResult {
     /// The keyspace events to publish now that the transaction has committed.
     #[prost(message, repeated, tag = "7")]
     pub(crate) events: Vec<KeyEvent>,
-    /// The written keys and their timestamps, if the program had both `writes` and watched keys. Nodes of earlier releases
-    /// leave it empty.
-    #[prost(message, repeated, tag = "8")]
-    pub(crate) write_timestamps: Vec<KeyTimestamp>,
-    /// The cause of `error`. Nodes of version 0.10.0 and earlier do not set it.
+    /// The cause of `error`.
     #[prost(enumeration = "AbortCause", optional, tag = "15")]
     pub(crate) abort_cause: Option<i32>,
 }
@@ -234,19 +169,7 @@ impl Listing {
     }
 }
 
-impl KeyTimestamp {
-    /// Pairs a key with its object's latest timestamp. Returns `None` if the object is empty, without even a tombstone.
-    pub(crate) fn of(key: &Bytes, object: &Object) -> Option<Self> {
-        object.max_timestamp().map(|Hlc(timestamp)| Self { key: key.clone(), timestamp })
-    }
-}
-
 impl ObjectWrite {
-    /// Creates a write of an object's visible value to a key.
-    pub(crate) fn new(key: &Bytes, object: &Object) -> Self {
-        Self { key: key.clone(), object: object.encode() }
-    }
-
     /// Decodes the object to write.
     pub(crate) fn object(&self) -> Result<Object, CodecError> {
         Object::decode(self.object.clone())
@@ -269,9 +192,7 @@ impl ProgramResult {
         if result.error.is_empty() {
             return Ok(result);
         }
-        let cause =
-            if result.abort_cause.is_some() { result.abort_cause() } else { legacy::abort_cause(&result.error) };
-        Err(CommandError::Aborted(cause, result.error))
+        Err(CommandError::Aborted(result.abort_cause(), result.error))
     }
 
     /// Publishes the program's keyspace events and the messages of its scripts, which ran as `user`.
@@ -308,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn all_versions_agree_on_the_cause_of_an_abort() {
+    fn sender_learns_the_cause_of_an_abort() {
         for (error, cause) in [
             (CommandError::Fixed(TIME_LIMIT_ERROR), AbortCause::TimeLimit),
             (CommandError::NeedsMemory { bytes: 1 }, AbortCause::Overloaded),
@@ -318,7 +239,6 @@ mod tests {
         ] {
             let result = ProgramResult::aborted(&error);
             assert_eq!(received_cause(&result), cause, "{error}");
-            assert_eq!(received_cause(&ProgramResult { abort_cause: None, ..result }), cause, "{error}");
         }
     }
 

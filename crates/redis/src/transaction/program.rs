@@ -1,11 +1,10 @@
 //! The kinds of *program*: the body of a transaction, which the node that received a request sends to the node that executes it.
 //!
-//! All kinds share one protobuf message without a tag, because nodes of every release exchange it. The message is private to this
-//! file.
+//! All kinds share one protobuf message, which is private to this file.
 
-use super::messages::{Command, KeyTimestamp, Listing, ObjectWrite, Transfer, WatchedKey};
+use super::messages::{Command, Listing, ObjectWrite, WatchedKey};
 use bytes::Bytes;
-use prost::{DecodeError, Message};
+use prost::Message;
 
 /// The body of a transaction.
 #[derive(Clone, Debug, PartialEq)]
@@ -14,15 +13,14 @@ pub(crate) enum Program {
     Commands(Commands),
     /// Stores values that the sender has computed.
     Writes(Writes),
-    /// Executes one step of a transfer between hash slots. Nodes that do not support
-    /// [`DATA_LEVEL_4`](dynamo::ring::DATA_LEVEL_4) ignore it.
-    Transfer(Transfer, RunOptions),
+    /// Finishes the [transfer](annulus_store::old) whose intent has this stored key.
+    FinishTransfer(Bytes),
     /// Deletes these pages, all of one collection, unless a client's key still references the collection.
     SweepPages(Vec<Bytes>),
     /// Deletes a batch of expired fields from the hash with this stored key. The reply is the number of expired fields that remain.
     ExpireFields(Bytes, RunOptions),
     /// [Claims](dynamo::object::Object::claimed) this stored key for `WATCH`, so that its plain writes become transactions. The reply
-    /// is the encoded [`WatchedKey`]. Requires [`DATA_LEVEL_CLAIMS`](dynamo::ring::DATA_LEVEL_CLAIMS).
+    /// is the encoded [`WatchedKey`].
     Claim(Bytes),
 }
 
@@ -37,8 +35,8 @@ pub(crate) struct Commands {
     pub(crate) user: String,
     /// Whether all commands together are subject to the time limit of one script.
     pub(crate) is_time_limited: bool,
-    /// Whether a command, other than in a script, lists or flushes a database. A node of version 0.11.0 finds no commands in such a
-    /// program.
+    /// Whether a command, other than in a script, lists or flushes a database. The [previous release](crate::previous)
+    /// finds no commands in such a program.
     pub(crate) uses_whole_database: bool,
     pub(crate) options: RunOptions,
 }
@@ -49,9 +47,6 @@ pub(crate) struct Writes {
     /// The values are stored only if these keys are unchanged.
     pub(crate) watched: Vec<WatchedKey>,
     pub(crate) writes: Vec<ObjectWrite>,
-    /// Keys from which the values were computed. Nothing is stored if `FLUSHDB` or `FLUSHALL` has removed any of these keys. The
-    /// oldest key of each database suffices to detect such a flush.
-    pub(crate) sources: Vec<KeyTimestamp>,
 }
 
 /// The environment in which a program executes commands.
@@ -64,7 +59,7 @@ pub(crate) struct RunOptions {
     pub(crate) multi_slot: bool,
     /// The seed for the program's random numbers.
     pub(crate) seed: u64,
-    /// Whether to return keyspace events. It is set if some client listens to them. Nodes of earlier releases return no events.
+    /// Whether to return keyspace events. It is set if some client listens to them.
     pub(crate) returns_events: bool,
     /// The results of the program's calls of `KEYS`, `SCAN`, `DBSIZE` and `RANDOMKEY`, as far as they are known.
     pub(crate) listings: Vec<Listing>,
@@ -72,7 +67,7 @@ pub(crate) struct RunOptions {
     pub(crate) write_quorum: u32,
 }
 
-/// The encoding of a [`Program`]. The kind of program is given by which fields are set.
+/// The encoding of a [`Program`]. The kind of program is given by which fields are set. Tags 11 and 13 are reserved.
 #[derive(Clone, PartialEq, Message)]
 struct ProgramMessage {
     #[prost(uint32, tag = "1")]
@@ -87,7 +82,6 @@ struct ProgramMessage {
     multi_slot: bool,
     #[prost(string, tag = "6")]
     user: String,
-    /// Only [complete](Listing::is_complete) listings, because earlier releases treat every entry of this field as complete.
     #[prost(message, repeated, tag = "7")]
     listings: Vec<Listing>,
     #[prost(fixed64, tag = "8")]
@@ -96,12 +90,8 @@ struct ProgramMessage {
     pages_to_sweep: Vec<Bytes>,
     #[prost(bytes = "bytes", tag = "10")]
     expiring_hash: Bytes,
-    #[prost(message, optional, tag = "11")]
-    transfer: Option<Transfer>,
     #[prost(bool, tag = "12")]
     returns_events: bool,
-    #[prost(message, repeated, tag = "13")]
-    sources: Vec<KeyTimestamp>,
     #[prost(message, repeated, tag = "14")]
     partial_listings: Vec<Listing>,
     #[prost(bool, tag = "15")]
@@ -113,6 +103,8 @@ struct ProgramMessage {
     /// Replaces `commands` if the program [uses a whole database](Commands::uses_whole_database).
     #[prost(message, repeated, tag = "18")]
     whole_database_commands: Vec<Command>,
+    #[prost(bytes = "bytes", tag = "19")]
+    transfer_intent: Bytes,
 }
 
 impl Program {
@@ -134,10 +126,8 @@ impl Program {
                     false => ProgramMessage { commands, ..message },
                 }
             }
-            Self::Writes(Writes { watched, writes, sources }) => {
-                ProgramMessage { watched, writes, sources, ..empty() }
-            }
-            Self::Transfer(transfer, options) => ProgramMessage { transfer: Some(transfer), ..options.into() },
+            Self::Writes(Writes { watched, writes }) => ProgramMessage { watched, writes, ..empty() },
+            Self::FinishTransfer(transfer_intent) => ProgramMessage { transfer_intent, ..empty() },
             Self::SweepPages(pages_to_sweep) => ProgramMessage { pages_to_sweep, ..empty() },
             Self::ExpireFields(expiring_hash, options) => ProgramMessage { expiring_hash, ..options.into() },
             Self::Claim(key) => ProgramMessage { key_to_claim: Some(key), ..empty() },
@@ -145,8 +135,8 @@ impl Program {
         message.encode_to_vec().into()
     }
 
-    /// Decodes a program.
-    pub(crate) fn decode(encoded: Bytes) -> Result<Self, DecodeError> {
+    /// Decodes a program. Fails if its kind is unknown, so that no sender takes the lack of an error for success.
+    pub(crate) fn decode(encoded: Bytes) -> Result<Self, String> {
         let ProgramMessage {
             protocol,
             watched,
@@ -158,30 +148,28 @@ impl Program {
             seed,
             pages_to_sweep,
             expiring_hash,
-            transfer,
             returns_events,
-            sources,
             partial_listings,
             is_time_limited,
             key_to_claim,
             write_quorum,
             whole_database_commands,
-        } = ProgramMessage::decode(encoded)?;
+            transfer_intent,
+        } = ProgramMessage::decode(encoded).map_err(|error| error.to_string())?;
         if let Some(key) = key_to_claim {
             return Ok(Self::Claim(key));
         }
         let listings = partial_listings.into_iter().chain(listings).collect();
         let options = RunOptions { protocol, multi_slot, seed, returns_events, listings, write_quorum };
-        Ok(match transfer {
-            Some(transfer) => Self::Transfer(transfer, options),
-            None if !pages_to_sweep.is_empty() => Self::SweepPages(pages_to_sweep),
-            None if !expiring_hash.is_empty() => Self::ExpireFields(expiring_hash, options),
-            None if !(writes.is_empty() && sources.is_empty()) => {
-                Self::Writes(Writes { watched, writes, sources })
-            }
-            None => {
-                let uses_whole_database = !whole_database_commands.is_empty();
-                let commands = if uses_whole_database { whole_database_commands } else { commands };
+        let uses_whole_database = !whole_database_commands.is_empty();
+        let commands = if uses_whole_database { whole_database_commands } else { commands };
+        Ok(match () {
+            () if !transfer_intent.is_empty() => Self::FinishTransfer(transfer_intent),
+            () if !pages_to_sweep.is_empty() => Self::SweepPages(pages_to_sweep),
+            () if !expiring_hash.is_empty() => Self::ExpireFields(expiring_hash, options),
+            () if !writes.is_empty() => Self::Writes(Writes { watched, writes }),
+            () if commands.is_empty() && watched.is_empty() => return Err(String::from("its kind is unknown")),
+            () => {
                 Self::Commands(Commands { watched, commands, user, is_time_limited, uses_whole_database, options })
             }
         })
@@ -230,6 +218,12 @@ mod tests {
         assert_eq!(Program::decode(encoded), Ok(program));
     }
 
+    /// The sender of a transfer's step would otherwise delete a value that has not reached its destination.
+    #[test]
+    fn program_of_an_unknown_kind_is_refused() {
+        assert!(Program::decode(Bytes::from_static(b"\x5a\0\x60\x01")).is_err());
+    }
+
     /// The expected bytes follow from the field numbers that all releases use.
     #[test]
     fn every_kind_keeps_its_encoding() {
@@ -245,7 +239,6 @@ mod tests {
             options: RunOptions { protocol: 3, multi_slot: true, seed: 1, listings, ..RunOptions::default() },
         };
         let writes = vec![ObjectWrite { key: key.clone(), object: Bytes::new() }];
-        let sources = vec![KeyTimestamp { key: key.clone(), timestamp: 0 }];
         let with_events = RunOptions { returns_events: true, ..RunOptions::default() };
         let cases: [(Program, &[u8]); 6] = [
             (
@@ -253,10 +246,10 @@ mod tests {
                 b"\x08\x03\x12\x03\x0a\x01k\x1a\x03\x0a\x01k\x28\x01\x32\x01u\x3a\0\x41\x01\0\0\0\0\0\0\0\x72\x02\x20\x01\x78\x01",
             ),
             (
-                Program::Writes(Writes { watched, writes, sources }),
-                b"\x12\x03\x0a\x01k\x22\x03\x0a\x01k\x6a\x03\x0a\x01k",
+                Program::Writes(Writes { watched, writes }),
+                b"\x12\x03\x0a\x01k\x22\x03\x0a\x01k",
             ),
-            (Program::Transfer(Transfer::default(), with_events.clone()), b"\x5a\0\x60\x01"),
+            (Program::FinishTransfer(key.clone()), b"\x9a\x01\x01k"),
             (Program::SweepPages(vec![key.clone()]), b"\x4a\x01k"),
             (Program::Claim(Bytes::new()), b"\x82\x01\0"),
             (Program::ExpireFields(key, with_events), b"\x52\x01k\x60\x01"),

@@ -11,7 +11,7 @@ mod flush;
 mod listings;
 mod missing_keys;
 
-use super::messages::{Listing, ObjectWrite, Published};
+use super::messages::{Listing, Published};
 use super::program::RunOptions;
 use crate::broker::Message;
 use crate::broker::events::KeyEvent;
@@ -29,7 +29,6 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
 use dynamo::object::{Actor, Change, Context, Object, Outcome, Payload, Value, WriteContext};
-use dynamo::ring::DATA_LEVEL_MAX;
 use dynamo::token::slot;
 use parking_lot::Mutex;
 use std::collections::{BTreeSet, HashMap, HashSet};
@@ -52,8 +51,6 @@ pub(crate) struct SnapshotStore(Arc<Shared>);
 struct Shared {
     limits: Arc<Limits>,
     memory: Option<Arc<Memory>>,
-    /// The ring's data level.
-    level: u32,
     write_quorum: u32,
     state: Mutex<State>,
 }
@@ -172,13 +169,7 @@ impl SnapshotStore {
             write_context: snapshot.write_context,
             effects: ProgramEffects::default(),
         };
-        Self(Arc::new(Shared {
-            limits,
-            memory,
-            level: snapshot.write_context.level,
-            write_quorum,
-            state: Mutex::new(state),
-        }))
+        Self(Arc::new(Shared { limits, memory, write_quorum, state: Mutex::new(state) }))
     }
 
     /// Lowers the number of steps that the program may still execute.
@@ -202,15 +193,9 @@ impl SnapshotStore {
         let limits = Arc::new(Limits { connection_reply_bytes_max: usize::MAX, ..Limits::default() });
         let placeholder_actor = Actor { incarnation: 0, birth: 0 };
         let timestamp = Hlc::from_wall(now_ms);
-        let write_context = WriteContext { actor: placeholder_actor, timestamp, now_ms, level: DATA_LEVEL_MAX };
+        let write_context = WriteContext { actor: placeholder_actor, timestamp, now_ms };
         let options = RunOptions { multi_slot: true, ..RunOptions::default() };
         Self::new(limits, None, &Snapshot { objects: Arc::new(objects), slot: None, write_context }, options)
-    }
-
-    /// Adds objects of another hash slot, which the program has brought with it.
-    pub(crate) fn add_objects(&self, objects: &[ObjectWrite]) {
-        let decoded = objects.iter().filter_map(|moved| Some((moved.key.clone(), moved.object().ok()?)));
-        self.0.state.lock().objects.extend(decoded);
     }
 
     /// Executes a command, and rolls back its writes if it fails, because writing only some pages could corrupt a collection.
@@ -401,10 +386,6 @@ impl CommandStore for SnapshotStore {
         if state.returns_events {
             state.handler_events.extend_from_slice(events);
         }
-    }
-
-    fn level(&self) -> u32 {
-        self.0.level
     }
 
     fn random_number(&self) -> u64 {

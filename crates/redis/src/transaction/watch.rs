@@ -7,21 +7,20 @@ use super::messages::WatchedKey;
 use crate::collections::Head;
 use bytes::Bytes;
 use dynamo::object::Object;
-use dynamo::ring::DATA_LEVEL_CLAIMS;
 use prost::Message;
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 const NO_TIMESTAMP: u64 = 0;
 
 impl WatchedKey {
-    /// Records the state of a key for `WATCH`, in a ring with this data level.
+    /// Records the state of a key for `WATCH`.
     ///
     /// Each write of a missing key changes its version vector *and* advances its timestamp. A flush only advances the timestamp. Another
     /// claim, and a garbage collection that was already in progress, only change the vector.
     /// [`Watchers`](crate::watchers::Watchers) prevents later collections.
-    pub(crate) fn of(key: Bytes, object: &Object, now_ms: u64, level: u32) -> Self {
-        let is_missing = level >= DATA_LEVEL_CLAIMS && object.visible(now_ms).is_none();
-        let watched = Self { key, missing_since: is_missing.then(|| timestamp_of(object)), ..Self::default() };
+    pub(crate) fn of(key: Bytes, object: &Object, now_ms: u64) -> Self {
+        let is_missing = object.visible(now_ms).is_none();
+        let watched = Self { key, missing_since: is_missing.then(|| timestamp_of(object)), state: 0 };
         Self { state: watched.hash(object, now_ms), ..watched }
     }
 
@@ -37,18 +36,32 @@ impl WatchedKey {
     }
 
     fn hash(&self, object: &Object, now_ms: u64) -> u64 {
-        match self {
-            Self { missing_since: Some(_), .. } => xxh3_64(&object.context().encode()),
-            Self { is_content_hash: true, .. } => content_hash(object, now_ms),
-            _ => state_hash(object, now_ms),
-        }
+        if self.missing_since.is_some() { xxh3_64(&object.context().encode()) } else { state_hash(object, now_ms) }
     }
 }
 
 /// Hashes the state of a key: its visible value and latest timestamp. Ignores the metadata of earlier deletions, because replicas
 /// garbage-collect that metadata at different times.
 pub(crate) fn state_hash(object: &Object, now_ms: u64) -> u64 {
-    hash_with_timestamp(timestamp_of(object), object, now_ms)
+    let mut hash = Xxh3::new();
+    let mut add = |part: &[u8]| {
+        hash.update(&part.len().to_le_bytes());
+        hash.update(part);
+    };
+    add(&timestamp_of(object).to_le_bytes());
+    let Some(visible) = object.visible(now_ms) else { return hash.digest() };
+    add(&[visible.kind as u8]);
+    add(&visible.expires_at_ms.unwrap_or(0).to_le_bytes());
+    // At most one of the next four accessors returns anything. `packed` is for a collection that is encoded as a single value.
+    // `members` and `fields` are for a set or hash whose elements are stored individually.
+    add(&visible.string());
+    add(&visible.packed());
+    visible.members().for_each(|member| add(member));
+    visible.fields().for_each(|(name, value)| {
+        add(name);
+        add(&value);
+    });
+    hash.digest()
 }
 
 /// Like [`state_hash`], but it does not change when a sweep deletes expired fields.
@@ -72,33 +85,6 @@ fn timestamp_of(object: &Object) -> u64 {
     object.max_timestamp().map_or(NO_TIMESTAMP, |timestamp| timestamp.0)
 }
 
-/// Hashes only the visible value of a key, ignoring its timestamp.
-pub(crate) fn content_hash(object: &Object, now_ms: u64) -> u64 {
-    hash_with_timestamp(NO_TIMESTAMP, object, now_ms)
-}
-
-fn hash_with_timestamp(timestamp: u64, object: &Object, now_ms: u64) -> u64 {
-    let mut hash = Xxh3::new();
-    let mut add = |part: &[u8]| {
-        hash.update(&part.len().to_le_bytes());
-        hash.update(part);
-    };
-    add(&timestamp.to_le_bytes());
-    let Some(visible) = object.visible(now_ms) else { return hash.digest() };
-    add(&[visible.kind as u8]);
-    add(&visible.expires_at_ms.unwrap_or(0).to_le_bytes());
-    // At most one of the next four accessors returns anything. `packed` is for a collection that is encoded as a single value.
-    // `members` and `fields` are for a set or hash whose elements are stored individually.
-    add(&visible.string());
-    add(&visible.packed());
-    visible.members().for_each(|member| add(member));
-    visible.fields().for_each(|(name, value)| {
-        add(name);
-        add(&value);
-    });
-    hash.digest()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -108,7 +94,7 @@ mod tests {
     #[test]
     fn claim_and_flush_change_a_watched_key_only_if_it_has_been_written() {
         let (leader, replica) = (Actor { incarnation: 1 << 62, birth: 1 }, Actor { incarnation: 1, birth: 1 });
-        let watch = |object: &Object| WatchedKey::of(Bytes::new(), object, 0, DATA_LEVEL_CLAIMS);
+        let watch = |object: &Object| WatchedKey::of(Bytes::new(), object, 0);
         let value = Value {
             timestamp: Hlc::from_wall(2),
             expires_at_ms: None,

@@ -2,7 +2,7 @@
 //!
 //! A collection consists of one or more B-trees, whose nodes are called *pages*. The collection's key stores its `Head`: the root
 //! pages and metadata. Every other page has its own hidden key in the same hash slot. Pages are read on demand, and written together
-//! by `save`. Data level 1 has no pages: there, each tree is *flat*, a single node of any size.
+//! by `save`. A collection of data level 1 is read as *flat* trees, each a single node of any size.
 //!
 //! In a transaction, a page that has not been read yet aborts the command, and the transaction is retried with that page. Outside a
 //! transaction, a page may change after the head was read. Its hash then fails to match its parent page, and the command restarts.
@@ -17,7 +17,7 @@ pub(super) use save::SMALL_ROOT_BYTES;
 pub(crate) use walk::Direction;
 
 use super::encoding::sorted_set::UNINDEXED_MEMBERS_MAX;
-use super::legacy;
+use super::old;
 use crate::collections::{Entry, Head, MissingPages, PageKey, Tree, hash_prefixed};
 use crate::keyspace::{ReadResult, Store};
 use crate::protocol::error::CommandError;
@@ -74,12 +74,6 @@ pub(crate) async fn copy_to(
     copy.save().await
 }
 
-/// Creates a tree from entries in ascending order. At data level 1 the tree is flat, because the cluster may contain servers
-/// that cannot read pages.
-fn new_tree(store: &Store<'_>, entries: Vec<Entry>) -> Tree {
-    if store.supports_trees() { Tree::from_entries(entries) } else { Tree::flat(entries) }
-}
-
 fn new_head(metadata: Bytes) -> Head {
     Head { next_number: 1, metadata, ..Head::default() }
 }
@@ -87,7 +81,7 @@ fn new_head(metadata: Bytes) -> Head {
 /// Decodes a collection's trees and head from `visible`, the value of its key. The result has at least one tree.
 pub(crate) fn decode(visible: Visible<'_>) -> Result<(Vec<Tree>, Head), CommandError> {
     let Some(tree) = visible.encoded_head() else {
-        let (trees, metadata) = legacy::read(visible)?;
+        let (trees, metadata) = old::read(visible)?;
         return Ok((trees.into_iter().map(Tree::flat).collect(), new_head(metadata)));
     };
     let mut head = Head::decode(tree).map_err(|_| CORRUPT)?;
@@ -157,7 +151,7 @@ impl<'a> Collection<'a> {
             key,
             kind,
             head: new_head(Bytes::new()),
-            trees: trees.into_iter().map(|entries| new_tree(store, entries)).collect(),
+            trees: trees.into_iter().map(Tree::from_entries).collect(),
             has_unfinished_tree: false,
             unused_pages: Vec::new(),
             expires_at_ms: None,
@@ -180,7 +174,7 @@ impl<'a> Collection<'a> {
 
     /// Inserts a tree at `index`. Its entries must be in ascending order.
     pub(crate) fn insert_tree(&mut self, index: usize, entries: Vec<Entry>) {
-        self.trees.insert(index, new_tree(self.store, entries));
+        self.trees.insert(index, Tree::from_entries(entries));
     }
 
     /// Removes a tree and all of its entries.

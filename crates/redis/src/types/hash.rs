@@ -13,7 +13,6 @@ use crate::keyspace::{ReadResult, Store};
 use crate::protocol::error::CommandError;
 use bytes::{BufMut, Bytes, BytesMut};
 use dynamo::object::{FieldExpiry, Kind, Visible};
-use dynamo::ring::DATA_LEVEL_FIELD_ORDER;
 use std::collections::HashMap;
 
 /// The tree that maps each field's entry key to its value.
@@ -61,12 +60,7 @@ fn decode_time(bytes: &[u8]) -> u64 {
 
 impl<'a> Hash<'a> {
     fn new(store: &Store<'_>, collection: Collection<'a>, now_ms: u64) -> Self {
-        let stored_order = collection.metadata();
-        // The insertion order is stored from data level `DATA_LEVEL_FIELD_ORDER` on. If the hash already has an order, maintain it at
-        // any level: another node may have seen the level rise before this node did.
-        let has_order = store.inner.level() >= DATA_LEVEL_FIELD_ORDER || !stored_order.is_empty();
-        let order =
-            if has_order { FieldOrder::decode(&stored_order, collection.len()) } else { FieldOrder::default() };
+        let order = FieldOrder::decode(&collection.metadata(), collection.len());
         Self {
             collection,
             reply_bytes_max: store.limits().connection_reply_bytes_max,
@@ -141,9 +135,7 @@ impl<'a> Hash<'a> {
         let entries = entries.into_iter().map(|(entry, _)| entry).collect();
         let collection = Collection::from_trees(store, key, Kind::Hash, vec![entries]);
         let mut hash = Self::new(store, collection, store.now_ms());
-        if store.inner.level() >= DATA_LEVEL_FIELD_ORDER {
-            hash.order = order;
-        }
+        hash.order = order;
         for (field, at_ms) in expiring {
             hash.expire(&field, Some(at_ms)).await?;
         }

@@ -164,8 +164,7 @@ pub(super) fn murmur(bytes: &[u8], seed: u64) -> u64 {
     hash ^ (hash >> 47)
 }
 
-/// Converts a string in Redis's `HyperLogLog` format to the native format, which nodes of every release can read. Returns other
-/// strings unchanged.
+/// Converts a string in Redis's `HyperLogLog` format to the native format. Returns other strings unchanged.
 pub(crate) fn from_redis_format(string: Bytes) -> Bytes {
     let registers = if hyperloglog::has_redis_header(&string) { hyperloglog::decode(&string) } else { None };
     registers.map_or(string, |registers| Registers(registers).encode())

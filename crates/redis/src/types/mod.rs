@@ -2,7 +2,7 @@
 //!
 //! Each type has a module with the operations on a key of that type. Most types are stored as a [`collection`]: sorted trees whose
 //! parts are read on demand. [`load_value`] and [`write()`] load and store a complete value of any type. Parsing arguments and building
-//! replies is left to the `commands` module. `encoding` has the byte formats, and `legacy` stores collections at data level 1.
+//! replies is left to the `commands` module. `encoding` has the byte formats, and `old` reads the collections of data level 1.
 
 pub(crate) mod bloom;
 pub(crate) mod chunks;
@@ -12,8 +12,8 @@ pub(crate) mod entry_id;
 pub(crate) mod hash;
 pub(crate) mod hyperloglog;
 pub(crate) mod json;
-mod legacy;
 pub(crate) mod list;
+mod old;
 pub(crate) mod set;
 pub(crate) mod sorted_set;
 pub(crate) mod stream;

@@ -2,8 +2,7 @@
 //! One tree has the entries. Each consumer group has two more trees: one for its pending entries, and one for its consumers.
 //! A last tree may have the messages of [`producers`]. Methods identify a group by its index in `head.groups`.
 //!
-//! Below data level 4, the ring may have nodes of version 0.4.0 or earlier, which expect the consumers in the head. At those
-//! levels, the consumers are therefore moved into the head when a stream is saved, and back into trees when it is opened.
+//! A stream that was written below data level 4 has its consumers in the head. They move into trees when it is opened.
 
 mod producers;
 
@@ -20,7 +19,6 @@ use crate::keyspace::{ReadResult, Store};
 use crate::protocol::error::CommandError;
 use bytes::Bytes;
 use dynamo::object::Kind;
-use dynamo::ring::DATA_LEVEL_4;
 use prost::Message;
 use std::mem::take;
 use std::ops::{Range, RangeInclusive};
@@ -89,24 +87,12 @@ impl<'a> Stream<'a> {
         self
     }
 
-    /// Moves the consumers into the head, where nodes of version 0.4.0 and earlier expect them.
-    async fn put_consumers_into_head(&mut self) -> Result<(), CommandError> {
-        for group in (0..self.head.groups.len()).rev() {
-            self.head.groups[group].consumers = self.consumers(group).await?;
-            self.collection.remove_tree(consumer_tree(group)).await?;
-        }
-        Ok(())
-    }
-
     /// Whether the key exists.
     pub(crate) fn exists(&self) -> bool {
         self.collection.exists
     }
 
     pub(crate) async fn save(mut self) -> Result<(), CommandError> {
-        if self.store.level() < DATA_LEVEL_4 {
-            self.put_consumers_into_head().await?;
-        }
         self.collection.set_metadata(self.head.encode_to_vec().into());
         self.collection.save().await
     }

@@ -12,7 +12,6 @@ use crate::protocol::error::CommandError;
 use crate::store::CommandStore;
 use bytes::{Bytes, BytesMut};
 use dynamo::object::{Change, Condition, Kind, Outcome, Refusal, pack_string};
-use dynamo::ring::DATA_LEVEL_CHUNKS;
 use prost::Message;
 use std::ops::Range;
 use xxhash_rust::xxh3::Xxh3Default;
@@ -60,11 +59,6 @@ pub(crate) struct StoredString<'a> {
     pub(crate) exists: bool,
 }
 
-/// Returns the length to which a string can be extended.
-pub(crate) fn length_max(store: &dyn CommandStore) -> usize {
-    if store.level() >= DATA_LEVEL_CHUNKS { CHUNKED_BYTES_MAX } else { store.limits().value_bytes_max }
-}
-
 /// Returns the length of the chunked string that has this metadata.
 pub(super) fn chunked_length(metadata: Bytes) -> Option<usize> {
     Totals::decode(metadata).ok().map(|totals| totals.length as usize)
@@ -72,7 +66,7 @@ pub(super) fn chunked_length(metadata: Bytes) -> Option<usize> {
 
 /// Whether a string is too long for one value, but can be stored in chunks.
 pub(crate) fn needs_chunks(store: &dyn CommandStore, string: &Bytes) -> bool {
-    string.len() <= length_max(store) && pack_string(string.clone()).len() > store.limits().value_bytes_max
+    string.len() <= CHUNKED_BYTES_MAX && pack_string(string.clone()).len() > store.limits().value_bytes_max
 }
 
 /// Reads a complete string. Fails if it exceeds the maximum reply size.
@@ -122,12 +116,10 @@ pub(crate) async fn write(
 /// Like [`Store::change`], for a change that depends on the content of a string. The store applies such a change only to a whole
 /// string, so for a chunked string this function requires a program.
 pub(crate) async fn change(store: &Store<'_>, key: &Bytes, change: Change) -> Result<Outcome, CommandError> {
-    let has_chunks = store.level() >= DATA_LEVEL_CHUNKS;
-    if !(has_chunks && matches!(change, Change::SetRange { .. }) && change.bytes() > WHOLE_BYTES_MAX) {
+    if !(matches!(change, Change::SetRange { .. }) && change.bytes() > WHOLE_BYTES_MAX) {
         match store.change(key, change.clone()).await {
-            Err(CommandError::Refused(Refusal::WrongKind)) if has_chunks => {}
-            Err(CommandError::Refused(Refusal::TooLarge { .. }))
-                if has_chunks && matches!(change, Change::Append(_)) => {}
+            Err(CommandError::Refused(Refusal::WrongKind)) => {}
+            Err(CommandError::Refused(Refusal::TooLarge { .. })) if matches!(change, Change::Append(_)) => {}
             outcome => return outcome,
         }
     }
@@ -346,7 +338,7 @@ impl<'a> StoredString<'a> {
                 totals.length = length as u64;
                 totals.ones.resize(length.div_ceil(REGION_BYTES), 0);
             }
-            Content::Whole(bytes) if length > WHOLE_BYTES_MAX && self.store.level() >= DATA_LEVEL_CHUNKS => {
+            Content::Whole(bytes) if length > WHOLE_BYTES_MAX => {
                 let mut chunks =
                     Chunks(Collection::from_trees(self.store, self.key, Kind::ChunkedString, vec![Vec::new()]));
                 chunks.0.expires_at_ms = self.expires_at_ms;

@@ -138,7 +138,7 @@ impl Value {
     }
 }
 
-/// A complete stream. Its protobuf encoding is also the storage format at data level 1.
+/// A complete stream. Its protobuf encoding is also the storage format of data level 1.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Stream {
     /// The entries, in ascending ID order.

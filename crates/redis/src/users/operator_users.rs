@@ -5,8 +5,7 @@
 //! changed file is loaded on a separate thread, while logins continue with the previous users.
 //!
 //! A line `namespace NAME TENANT [PREFIX]` assigns the users `NAME.*` to a [`Tenant`], and reserves the channels
-//! with that prefix. The tenant has its own line instead of an ACL rule because of version 0.6.0 and earlier.
-//! Those versions skip such a line, but would reject a user with an unknown rule.
+//! with that prefix.
 
 use super::acl_file::{Users, redact_rule};
 use super::user::{User, hash, to_hex};

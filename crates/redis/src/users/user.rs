@@ -451,7 +451,7 @@ impl User {
         let mut fields = vec![
             (Reply::Word("flags"), Reply::Set(flags.into_iter().map(Reply::Word).collect())),
             (Reply::Word("passwords"), Reply::Array(passwords.collect())),
-            (Reply::Word("commands"), Reply::Text(self.command_rules(|_, _| true))),
+            (Reply::Word("commands"), Reply::Text(self.command_rules())),
             (Reply::Word("keys"), Reply::Text(keys.join(" "))),
             (Reply::Word("channels"), Reply::Text(channels.join(" "))),
             (Reply::Word("selectors"), Reply::Array(Vec::new())),
@@ -461,7 +461,7 @@ impl User {
     }
 
     /// Formats the allowed databases as an ACL rule. Returns `None` if all are allowed. The rule is then unnecessary, and omitting
-    /// it keeps the output valid for Redis and for nodes of earlier releases, which do not support database rules.
+    /// it keeps the output valid for Redis, which does not support database rules.
     fn database_rule(&self) -> Option<String> {
         let allowed = Database::all().filter(|database| self.may_access_database(*database));
         let numbers: Vec<String> = allowed.map(|database| database.number().to_string()).collect();
@@ -476,18 +476,18 @@ impl User {
         self.channels.iter().map(|pattern| format!("&{}", String::from_utf8_lossy(pattern)))
     }
 
-    /// Formats the user's command permissions as ACL rules, for the commands and subcommands that satisfy `is_listed`.
-    fn command_rules(&self, is_listed: impl Fn(&'static Spec, &str) -> bool) -> String {
+    /// Formats the user's command permissions as ACL rules.
+    fn command_rules(&self) -> String {
         let allowed_count = self.commands.iter().filter(|permission| permission.command).count();
         // Start from `+@all` or `-@all`, whichever needs fewer exceptions.
         let allowed_by_default = allowed_count > COMMANDS.len() / 2;
         let sign = |allowed: bool| if allowed { '+' } else { '-' };
         let mut words = vec![format!("{}@all", sign(allowed_by_default))];
-        for (spec, permission) in COMMANDS.iter().zip(&self.commands).filter(|(spec, _)| is_listed(spec, "")) {
+        for (spec, permission) in COMMANDS.iter().zip(&self.commands) {
             let command = permission.command;
             words.extend((command != allowed_by_default).then(|| format!("{}{}", sign(command), spec.name)));
             let subcommands = subcommands::all(spec.name).zip(&permission.subcommands);
-            let exceptions = subcommands.filter(|(name, allowed)| **allowed != command && is_listed(spec, name));
+            let exceptions = subcommands.filter(|(_, allowed)| **allowed != command);
             words.extend(exceptions.map(|(name, allowed)| format!("{}{}|{name}", sign(*allowed), spec.name)));
         }
         words.join(" ")
@@ -495,22 +495,6 @@ impl User {
 
     /// Formats the user as a line of an ACL file.
     pub(crate) fn to_acl_line(&self) -> String {
-        self.format_line(|_, _| true)
-    }
-
-    /// Formats the user as an ACL line for another node at this data level.
-    ///
-    /// Omits the commands that the other node may not know, because a node rejects the whole line if it names an
-    /// unknown command. Releases before 0.8.0 do not know `HOTKEYS`. Releases before 0.10.0 do not know
-    /// `ANNULUS PUT` and `ANNULUS DEL`. Omitting these commands is harmless, because no script can call them.
-    pub(crate) fn to_acl_line_at(&self, level: u32) -> String {
-        self.format_line(|spec, subcommand| {
-            let spec = spec.with_subcommand(subcommand.as_bytes());
-            spec.is_listed_at(level) && spec.id != Id::Hotkeys && spec.equivalent().is_none()
-        })
-    }
-
-    fn format_line(&self, is_listed: impl Fn(&'static Spec, &str) -> bool) -> String {
         let mut words = vec![format!("user {}", self.name), String::from(if self.enabled { "on" } else { "off" })];
         if self.any_password {
             words.push(String::from("nopass"));
@@ -519,7 +503,7 @@ impl User {
         words.extend(self.keys.iter().map(KeyPattern::rule));
         words.extend(self.channel_rules());
         words.extend(self.database_rule());
-        words.push(self.command_rules(is_listed));
+        words.push(self.command_rules());
         words.join(" ")
     }
 }

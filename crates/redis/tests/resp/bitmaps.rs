@@ -5,6 +5,7 @@ use crate::transcript::{Client, command};
 use annulus_redis::config::Limits;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
+use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::SeqCst;
 
 #[tokio::test]
@@ -22,7 +23,6 @@ async fn bitmap_has_up_to_2_to_the_32_bits() {
         BITCOUNT copy => :3
         BITPOS copy 1 8388609 => :4294967294";
     Client::new().await.check(transcript).await;
-    Client::at_level(5).await.check("SETBIT b 67108864 1 => -ERR bit offset…").await;
 }
 
 #[tokio::test]
@@ -102,10 +102,11 @@ async fn large_bitop_does_not_undo_a_write_to_a_destination_that_it_reads() {
 async fn setbit_rewrites_only_a_few_pages() {
     let mut client = Client::new().await;
     client.check(&format!("SET b {} => OK\nSETBIT b 0 1 => :0", "x".repeat(1 << 20))).await;
-    let before = client.server.store.clone_at_level(6);
+    let store = &client.server.store;
+    let before = BTreeMap::from_iter(store.keys().into_iter().map(|key| (key.clone(), store.object(&key))));
     client.check("SETBIT b 4000000 1 => :0").await;
     let after = &client.server.store;
-    let changed = after.keys().into_iter().filter(|key| after.object(key) != before.object(key));
+    let changed = after.keys().into_iter().filter(|key| before.get(key) != Some(&after.object(key)));
     let bytes: usize = changed.map(|key| after.object(&key).encoded_len()).sum();
     assert!((1..12_000).contains(&bytes), "{bytes} bytes were written");
 }
@@ -199,10 +200,38 @@ const OTHERS: &str = "GET K,MGET K K,STRLEN K,GETRANGE K O O,GETBIT K B,BITCOUNT
     EXPIRETIME K,INCR K,INCRBYFLOAT K 1,DIGEST K,DUMP K,TYPE K,OBJECT ENCODING K,COPY K K REPLACE,RENAME K K,LCS K none,\
     PFCOUNT K,LLEN K,SORT_RO names ALPHA GET *,APPEND names V";
 
-/// At data level 5, all strings are stored whole.
+/// Applies a request that was built from one of the `UPDATES`.
+fn apply_update(string: &mut Vec<u8>, words: &[Vec<u8>]) {
+    let number = |at: usize| str::from_utf8(&words[at]).unwrap().parse::<usize>().unwrap();
+    let mut update_bits = |offset: usize, width: usize, update: &dyn Fn(usize) -> usize| {
+        string.resize(string.len().max((offset + width).div_ceil(8)), 0);
+        let bits = offset..offset + width;
+        let old = bits.clone().fold(0, |old, bit| old << 1 | usize::from(string[bit / 8] >> (7 - bit % 8) & 1));
+        for (position, bit) in bits.rev().enumerate() {
+            string[bit / 8] &= !(0x80 >> (bit % 8));
+            string[bit / 8] |= u8::from(update(old) >> position & 1 == 1) << (7 - bit % 8);
+        }
+    };
+    match &words[0][..] {
+        b"SETBIT" => update_bits(number(2), 1, &|_| number(3)),
+        b"BITFIELD" => {
+            update_bits(number(4), 64, &|_| usize::MAX);
+            update_bits(number(8), 13, &|old| old + number(9));
+        }
+        b"SETRANGE" if words[3].is_empty() => {}
+        b"SETRANGE" => {
+            let range = number(2)..number(2) + words[3].len();
+            string.resize(string.len().max(range.end), 0);
+            string[range].copy_from_slice(&words[3]);
+        }
+        _ => string.extend(&words[2]),
+    }
+}
+
+/// After each update, `SET` stores the expected string whole on the second server.
 #[tokio::test]
 async fn chunked_strings_behave_like_whole_strings() {
-    let (mut chunked, mut whole) = (Client::new().await, Client::at_level(5).await);
+    let (mut chunked, mut whole) = (Client::new().await, Client::new().await);
     let mut random = StdRng::seed_from_u64(1);
     let pairs = UPDATES.split(',').cycle().zip(OTHERS.split(',').cycle()).take(360);
     for template in ["RPUSH names a b"].into_iter().chain(pairs.flat_map(<[&str; 2]>::from)) {
@@ -220,9 +249,28 @@ async fn chunked_strings_behave_like_whole_strings() {
                 word => request.arg(word),
             };
         }
+        let words = Vec::from_iter(request.args_iter().map(|word| match word {
+            redis::Arg::Simple(word) => word.to_vec(),
+            _ => unreachable!(),
+        }));
+        let mut updated = None;
+        if UPDATES.split(',').any(|update| update == template) {
+            let string: Option<Vec<u8>> =
+                redis::Cmd::get(&words[1]).query_async(&mut whole.connection).await.unwrap();
+            apply_update(updated.insert(string.unwrap_or_default()), &words);
+        }
         for request in [request, command("MGET a b")] {
             let found = chunked.connection.send_packed_command(&request).await.unwrap();
             let expected = whole.connection.send_packed_command(&request).await.unwrap();
+            if let Some(string) = updated.take() {
+                let mut set = command("SET");
+                set.arg(&words[1])
+                    .arg(string)
+                    .arg(&["XX", "KEEPTTL"])
+                    .exec_async(&mut whole.connection)
+                    .await
+                    .unwrap();
+            }
             assert!(
                 found == expected,
                 "{template}: {:.99} instead of {:.99}",

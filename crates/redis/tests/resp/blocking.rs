@@ -2,14 +2,11 @@
 //!
 //! `exchange` sends a request and asserts that the next bytes received are the expected ones. With an empty request, it only reads.
 
-use crate::memory::MemoryStore;
-use crate::server::{connect, exchange, open_connection, serve};
+use crate::server::{connect, exchange, open_connection};
 use annulus_redis::config::Limits;
-use dynamo::ring::DATA_LEVEL_4;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 
 #[tokio::test]
 async fn blocking_move_runs_no_transaction_while_its_source_is_empty() {
@@ -37,20 +34,13 @@ async fn xreadgroup_without_entries_creates_its_consumer_with_one_write() {
     exchange(&mut connection, both, ":0\r\n:0\r\n").await;
 }
 
-/// Below data level 4, an `RPOPLPUSH` across hash slots is optimistic, and may conflict with other clients on every attempt.
 #[tokio::test]
-async fn blocking_command_keeps_waiting_after_losing_a_race() {
-    for (level, command, reply) in [
-        (DATA_LEVEL_4 - 1, "RPOPLPUSH jobs done", "-TRYAGAIN conflict with concurrent writes"),
-        (DATA_LEVEL_4 - 1, "BRPOPLPUSH jobs done 5", "$1\r\n1\r\n"),
-        (DATA_LEVEL_4, "RPOPLPUSH jobs done", "$1\r\n1\r\n"),
-    ] {
-        let server = serve(MemoryStore::with_level(Limits::default(), level)).await;
-        let mut connection = TcpStream::connect(server.address).await.unwrap();
+async fn move_between_slots_succeeds_despite_concurrent_writes() {
+    for command in ["RPOPLPUSH jobs done", "BRPOPLPUSH jobs done 5"] {
+        let (server, mut connection) = connect(Limits::default()).await;
         exchange(&mut connection, b"RPUSH jobs 1\r\n", ":1\r\n").await;
-        // Make the next 40 transactions conflict. A command gives up after 32 attempts.
         server.store.conflicts_left.store(40, SeqCst);
-        exchange(&mut connection, format!("{command}\r\n").as_bytes(), reply).await;
+        exchange(&mut connection, format!("{command}\r\n").as_bytes(), "$1\r\n1\r\n").await;
     }
 }
 

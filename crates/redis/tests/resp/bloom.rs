@@ -52,10 +52,6 @@ async fn filters_are_created_filled_and_described() {
         .await
         .check("BF.MADD f a a => (#true #false)")
         .await;
-    Client::at_level(5)
-        .await
-        .check("BF.MADD f a => -ERR ANNULUS unsupported: 'bf.madd' needs spec.dataLevel 6…")
-        .await;
 }
 
 /// The expected bytes are the output that Redis's manual shows for `BF.SCANDUMP`.

@@ -4,16 +4,17 @@
 //! `put` and `put_if_absent` restore an `Item` (a key with its value and expiry, as in an RDB file) to an in-memory store.
 
 use crate::memory::MemoryStore;
+use crate::old_formats::{self, protobuf_field};
 use crate::server::{TestServer, open_connection, serve};
-use annulus_redis::collections::is_page;
+use annulus_redis::collections::{Head, is_page};
 use annulus_redis::config::Limits;
-use annulus_redis::dataset::{ItemConverter, put, put_if_absent};
+use annulus_redis::dataset::{ItemConverter, put, put_entries, put_if_absent};
 use annulus_redis::rdb::{Consumer, Entry, EntryId, Group, Item, Pending, Stream, Value as FileValue};
 use annulus_redis::store::{Causality, CommandStore, Consistency, Write};
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
-use dynamo::object::{Kind, Payload, Value, packed};
-use dynamo::ring::{DATA_LEVEL_1, DATA_LEVEL_4, DATA_LEVEL_MAX};
+use dynamo::object::{Actor, Change, ExpiryCondition, Kind, Payload, Value, pack_tree, packed};
+use prost::Message;
 use redis::AsyncCommands;
 use redis::aio::MultiplexedConnection;
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,6 +24,25 @@ async fn connect(memory: &MemoryStore) -> (TestServer, MultiplexedConnection) {
     let server = serve(memory.clone()).await;
     let client = redis::Client::open(format!("redis://{}/", server.address)).unwrap();
     (server, open_connection(&client).await)
+}
+
+/// Changes the stored head of a collection.
+pub fn rewrite_head(memory: &MemoryStore, key: &[u8], change: impl FnOnce(&mut Head)) {
+    let object = memory.object(key);
+    let visible = object.visible_ignoring_expiry().unwrap();
+    let mut head = Head::decode(visible.encoded_head().unwrap()).unwrap();
+    change(&mut head);
+    memory
+        .insert(key, old_formats::written(pack_tree(visible.kind, &head.encode_to_vec()), memory.now_ms(), None));
+}
+
+/// Stores the keys `set` and `hash` in cells.
+async fn store_cells(memory: &MemoryStore) {
+    let members = (0..500).map(|number| Bytes::from(format!("m{number}"))).collect();
+    memory.change("set".into(), Change::AddMembers(members), Consistency::default()).await.unwrap();
+    let (actor, timestamp) = (Actor { incarnation: 9, birth: 1 }, Hlc::from_wall(memory.now_ms()));
+    let hash = old_formats::hash(actor, timestamp, b"f", b"v");
+    memory.insert(b"hash", hash.merge(&old_formats::incremented_hash(actor, timestamp.next(), b"n", 5)));
 }
 
 /// Returns the members that exist throughout a scan.
@@ -159,53 +179,43 @@ async fn collections_from_the_first_release_can_be_read_and_changed() {
     );
 }
 
-/// After the data level is raised, a node that still has the old level may execute the next command.
-#[tokio::test]
-async fn node_with_a_stale_data_level_preserves_paged_collections() {
-    let memory = MemoryStore::new(Limits::default());
-    let (_server, mut connection) = connect(&memory).await;
-    let names: Vec<String> = (0..3000).map(|number| format!("element-{number:05}")).collect();
-    let numbered: Vec<(usize, &String)> = names.iter().enumerate().collect();
-    connection.rpush::<_, _, ()>("list", &names).await.unwrap();
-    connection.sadd::<_, _, ()>("set", &names).await.unwrap();
-    connection.zadd_multiple::<_, _, _, ()>("scores", &numbered).await.unwrap();
-    connection.hset::<_, _, _, ()>("small", "n", 5).await.unwrap();
-    connection.rpush::<_, _, ()>("going", &names).await.unwrap();
-
-    let stale = memory.clone_at_level(DATA_LEVEL_1);
-    let (_server, mut connection) = connect(&stale).await;
-    assert_eq!(connection.rpush::<_, _, u64>("list", "new").await.unwrap(), 3001);
-    assert_eq!(connection.sadd::<_, _, u64>("set", "new").await.unwrap(), 1);
-    assert_eq!(connection.zadd::<_, _, _, u64>("scores", "new", -1).await.unwrap(), 1);
-    assert_eq!(connection.hincr::<_, _, _, i64>("small", "n", 1).await.unwrap(), 6);
-    // Trimming to an empty range deletes the list.
-    redis::cmd("LTRIM").arg("going").arg(1).arg(0).exec_async(&mut connection).await.unwrap();
-
-    let (_server, mut connection) = connect(&stale.clone_at_level(DATA_LEVEL_MAX)).await;
-    let list: Vec<String> = connection.lrange("list", 0, -1).await.unwrap();
-    assert_eq!((&list[..3000], list[3000].as_str()), (&names[..], "new"));
-    assert_eq!(connection.smembers::<_, Vec<String>>("set").await.unwrap().len(), 3001);
-    let scores: Vec<String> = connection.zrange("scores", 0, -1).await.unwrap();
-    assert_eq!((scores[0].as_str(), &scores[1..]), ("new", &names[..]));
-    assert_eq!(connection.hget::<_, _, i64>("small", "n").await.unwrap(), 6);
-    assert!(!connection.exists::<_, bool>("going").await.unwrap());
-}
-
 /// The first release stores sets and hashes as CRDTs, with one *cell* for each member or field.
 #[tokio::test]
 async fn sets_and_hashes_stored_as_cells_can_be_read_and_changed() {
     let memory = MemoryStore::new(Limits::default());
     let (_server, mut connection) = connect(&memory).await;
-    let members = (0..500).map(|number| Bytes::from(format!("m{number}"))).collect::<Vec<_>>();
-    memory.apply_legacy_change(b"set", &dynamo::object::Change::AddMembers(members));
-    memory.apply_legacy_change(b"hash", &dynamo::object::Change::SetFields(vec![("f".into(), "v".into())]));
-    memory.apply_legacy_change(b"hash", &dynamo::object::Change::IncrementField { field: "n".into(), by: 5 });
+    store_cells(&memory).await;
     assert_eq!(connection.scard::<_, u64>("set").await.unwrap(), 500);
     assert_eq!(connection.sadd::<_, _, u64>("set", &["m1", "new"]).await.unwrap(), 1);
     assert_eq!(connection.scard::<_, u64>("set").await.unwrap(), 501);
     assert_eq!(connection.hincr::<_, _, _, i64>("hash", "n", 1).await.unwrap(), 6);
     let hash: Vec<String> = connection.hgetall("hash").await.unwrap();
     assert_eq!(hash, ["f", "v", "n", "6"]);
+}
+
+/// An archive has the objects as they were stored.
+#[tokio::test]
+async fn sets_and_hashes_stored_as_cells_are_restored_from_an_archive() {
+    const EXPIRES_AT_MS: u64 = 9_999_999_999_000;
+    for expires_at_ms in [None, Some(EXPIRES_AT_MS)] {
+        let (archived, restored) = (MemoryStore::new(Limits::default()), MemoryStore::new(Limits::default()));
+        store_cells(&archived).await;
+        let (_server, mut connection) = connect(&restored).await;
+        for key in ["set", "hash"] {
+            let expire = Change::Expire { at_ms: expires_at_ms, only: ExpiryCondition::Always, read: false };
+            archived.change(key.into(), expire, Consistency::default()).await.unwrap();
+            let object = archived.object(key.as_bytes());
+            assert!(!object.is_plain());
+            connection.set_ex::<_, _, ()>(key, "replaced", 1000).await.unwrap();
+            put_entries(&restored, &[(key.into(), object)], /* may_replace_siblings */ true).await.unwrap();
+            let found: i64 = connection.pexpire_time(key).await.unwrap();
+            assert_eq!(u64::try_from(found).ok(), expires_at_ms, "{key}");
+        }
+        let members: BTreeSet<String> = connection.smembers("set").await.unwrap();
+        assert_eq!(members, (0..500).map(|number| format!("m{number}")).collect());
+        let fields: BTreeMap<String, String> = connection.hgetall("hash").await.unwrap();
+        assert_eq!(fields, BTreeMap::from([("f".into(), "v".into()), ("n".into(), "5".into())]));
+    }
 }
 
 /// Returns one value of each collection type, each too large to be written in one transaction.
@@ -455,21 +465,31 @@ async fn large_collections_can_be_renamed_copied_and_moved() {
     assert_large_values(moved);
 }
 
-/// Every command reads and writes the stream's main object, so that object must stay small. The stream starts at a data level that
-/// stores all consumers in the main object.
+/// Every command reads and writes the stream's main object, so that object must stay small. The stream starts in the format of
+/// data level 3, which has all consumers in the main object.
 #[tokio::test]
 async fn stream_object_stays_small_with_thousands_of_consumers() {
     const CONSUMERS: usize = 4000;
-    let old_level = MemoryStore::with_level(Limits::default(), DATA_LEVEL_4 - 1);
-    let (_server, mut connection) = connect(&old_level).await;
+    let memory = MemoryStore::new(Limits::default());
+    let (_server, mut connection) = connect(&memory).await;
     let mut early = redis::pipe();
     early.cmd("XGROUP").arg(&["CREATE", "stream", "group", "$", "MKSTREAM"]).ignore();
     early.cmd("XGROUP").arg(&["CREATE", "stream", "other", "$"]).ignore();
     early.cmd("XADD").arg(&["stream", "1-1", "field", "value"]).ignore();
     early.cmd("XREADGROUP").arg(&["GROUP", "group", "early", "STREAMS", "stream", ">"]).ignore();
     early.exec_async(&mut connection).await.unwrap();
-    let memory = old_level.clone_at_level(DATA_LEVEL_MAX);
-    let (_server, mut connection) = connect(&memory).await;
+    rewrite_head(&memory, b"stream", |head| {
+        // The trees of the two groups' consumers.
+        head.roots.remove(4);
+        head.roots.remove(2);
+        let field = protobuf_field;
+        let id = [0x08, 1, 0x10, 1];
+        // The consumer was seen at time 5, and has one pending entry. Its group has read one entry, and the stream has had one.
+        let consumer = [field(1, b"early"), vec![0x10, 5, 0x18, 1]].concat();
+        let group = [field(1, b"group"), field(2, &id), field(3, &consumer), vec![0x20, 1]].concat();
+        let other = [field(1, b"other"), field(2, &[])].concat();
+        head.metadata = [field(1, &id), field(2, &group), field(2, &other), vec![0x18, 1]].concat().into();
+    });
     for hundred in 0..CONSUMERS / 100 {
         let mut more = redis::pipe();
         for number in 0..100 {

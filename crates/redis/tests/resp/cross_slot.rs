@@ -1,13 +1,13 @@
-//! Tests how the Redis server executes `EXEC`, scripts and blocking pops over several hash slots, by data level and by the setting
-//! `crossSlotTransactions`. Transactions across slots are atomic from `DATA_LEVEL_ATOMIC`, which is level 5.
+//! Tests how the Redis server executes `EXEC`, scripts and blocking pops over several hash slots, by the setting
+//! `crossSlotTransactions`.
 //!
 //! The server runs on a `MemoryStore`, a fake cluster that counts its transactions. `exchange` sends raw requests and asserts that the
 //! replies start with the given text. The keys `a`, `b` and `c` are in different slots.
 
 use crate::memory::MemoryStore;
 use crate::server::{TestServer, exchange, open_connection, serve};
+use annulus_redis::config::CrossSlotTransactions::{Atomic, Batch, Refuse};
 use annulus_redis::config::{CrossSlotTransactions, Limits, RedisSettings};
-use dynamo::ring::{DATA_LEVEL_4, DATA_LEVEL_ATOMIC, DATA_LEVEL_CLAIMS};
 use dynamo::token::slot;
 use redis::aio::MultiplexedConnection;
 use redis::{AsyncCommands, cmd, pipe};
@@ -17,10 +17,10 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::sync::oneshot;
 
-/// Starts a server at this data level, and connects to it. If `setting` is `None`, the default for that level applies.
-async fn start(level: u32, setting: Option<CrossSlotTransactions>) -> (TestServer, MultiplexedConnection) {
+/// Starts a server, and connects to it.
+async fn start(setting: CrossSlotTransactions) -> (TestServer, MultiplexedConnection) {
     let redis = RedisSettings { cross_slot_transactions: setting, ..RedisSettings::default() };
-    let server = serve(MemoryStore::with_level(Limits { redis, ..Limits::default() }, level)).await;
+    let server = serve(MemoryStore::new(Limits { redis, ..Limits::default() })).await;
     let connection = open_connection(&redis::Client::open(format!("redis://{}", server.address)).unwrap()).await;
     (server, connection)
 }
@@ -41,20 +41,26 @@ async fn send_until_paused(
     resume
 }
 
+/// A `MemoryStore` has no flush times, like a ring in which a clock is far ahead.
 #[tokio::test]
-async fn exec_atomicity_depends_on_data_level_and_setting() {
-    use CrossSlotTransactions::{Atomic, Batch};
-    for (level, setting, is_watched, expected_transactions) in [
-        (DATA_LEVEL_ATOMIC, None, false, 1),
-        (DATA_LEVEL_ATOMIC, Some(Atomic), false, 1),
-        (DATA_LEVEL_ATOMIC, Some(Batch), false, 2),
-        (DATA_LEVEL_ATOMIC, Some(Batch), true, 1),
-        (DATA_LEVEL_4, Some(Atomic), false, 2),
-        (DATA_LEVEL_4, None, true, 2),
-    ] {
-        let (server, mut connection) = start(level, setting).await;
+async fn flush_that_deletes_keys_one_by_one_says_that_it_may_have_deleted_some() {
+    let (server, mut connection) = start(Atomic).await;
+    *server.store.failure.lock().unwrap() =
+        Some(annulus_redis::store::RequestError::DiskFull(String::from("disk full")));
+    let error = cmd("FLUSHDB").exec_async(&mut connection).await.unwrap_err();
+    assert!(error.to_string().ends_with("took effect"), "{error}");
+}
+
+#[tokio::test]
+async fn exec_atomicity_depends_on_the_setting() {
+    for (setting, is_watched, expected_transactions) in
+        [(CrossSlotTransactions::default(), false, 1), (Atomic, false, 1), (Batch, false, 2), (Batch, true, 1)]
+    {
+        let (server, mut connection) = start(setting).await;
         if is_watched {
             cmd("WATCH").arg("b").exec_async(&mut connection).await.unwrap();
+            // Do not count the transaction that claims the key.
+            server.store.transactions.store(0, SeqCst);
         }
         let replies: (u32, u32) =
             pipe().atomic().rpush("a", 1).rpush("b", &[1, 2]).query_async(&mut connection).await.unwrap();
@@ -62,25 +68,15 @@ async fn exec_atomicity_depends_on_data_level_and_setting() {
         assert_eq!(
             server.store.transactions.load(SeqCst),
             expected_transactions,
-            "level {level}, setting {setting:?}, watched: {is_watched}"
+            "setting {setting:?}, watched: {is_watched}"
         );
     }
 }
 
 #[tokio::test]
-async fn a_ring_upgraded_to_the_atomic_level_still_defaults_to_batch() {
-    let server =
-        serve(MemoryStore::with_level(Limits::default(), DATA_LEVEL_4).clone_at_level(DATA_LEVEL_ATOMIC)).await;
-    let mut connection =
-        open_connection(&redis::Client::open(format!("redis://{}", server.address)).unwrap()).await;
-    pipe().atomic().rpush("a", 1).rpush("b", 1).exec_async(&mut connection).await.unwrap();
-    assert_eq!(server.store.transactions.load(SeqCst), 2);
-}
-
-#[tokio::test]
 async fn a_watched_key_that_changes_during_exec_aborts_all_slots() {
-    for level in [DATA_LEVEL_4, DATA_LEVEL_ATOMIC] {
-        let (server, mut other_client) = start(level, None).await;
+    for setting in [Batch, Atomic] {
+        let (server, mut other_client) = start(setting).await;
         let mut client = TcpStream::connect(server.address).await.unwrap();
         exchange(&mut client, b"SET stock 1\r\nWATCH stock\r\n", "+OK\r\n+OK\r\n").await;
         let exec = "MULTI\r\nRPUSH orders x\r\nDECR stock\r\nEXEC\r\n";
@@ -93,22 +89,20 @@ async fn a_watched_key_that_changes_during_exec_aborts_all_slots() {
 }
 
 #[tokio::test]
-async fn below_the_atomic_level_a_conflict_in_the_second_watched_slot_returns_uncertain() {
-    let (server, mut other_client) = start(DATA_LEVEL_4, None).await;
+async fn conflict_in_the_second_watched_slot_aborts_a_batch() {
+    let (server, mut other_client) = start(Batch).await;
     let mut client = TcpStream::connect(server.address).await.unwrap();
     exchange(&mut client, b"WATCH a b\r\n", "+OK\r\n").await;
-    // Watched slots execute in ascending order, so `b` is already written when the transaction on `a` pauses.
-    assert!(slot(b"b") < slot(b"a"));
     let resume = send_until_paused(&server, &mut client, "MULTI\r\nSET a 1\r\nSET b 1\r\nEXEC\r\n", "a").await;
     other_client.set::<_, _, ()>("a", "other").await.unwrap();
     resume.send(()).unwrap();
-    exchange(&mut client, b"", "+OK\r\n+QUEUED\r\n+QUEUED\r\n-UNCERTAIN").await;
+    exchange(&mut client, b"", "+OK\r\n+QUEUED\r\n+QUEUED\r\n*-1\r\n").await;
     assert_eq!(other_client.get::<_, String>("a").await.unwrap(), "other");
+    assert!(!other_client.exists::<_, bool>("b").await.unwrap());
 }
 
 #[tokio::test]
 async fn oversized_exec_on_one_slot_is_divided_only_if_it_sets_many_bits_and_is_not_watched() {
-    use CrossSlotTransactions::{Atomic, Batch, Refuse};
     for (setting, commands, is_watched, counter, is_divided) in [
         (Atomic, 65, false, None, true),
         (Atomic, 65, false, Some("b"), false),
@@ -118,7 +112,7 @@ async fn oversized_exec_on_one_slot_is_divided_only_if_it_sets_many_bits_and_is_
         (Atomic, 65, true, None, false),
         (Refuse, 65, false, None, false),
     ] {
-        let (server, mut connection) = start(DATA_LEVEL_CLAIMS, Some(setting)).await;
+        let (server, mut connection) = start(setting).await;
         let (mut exec, keys) = (pipe(), Vec::from_iter((0..commands).map(|number| format!("{{a}}{number}"))));
         exec.cmd("MULTI").ignore();
         for key in &keys {
@@ -147,7 +141,7 @@ async fn oversized_exec_on_one_slot_is_divided_only_if_it_sets_many_bits_and_is_
 
 #[tokio::test]
 async fn script_that_never_finds_its_keys_gets_a_permanent_error() {
-    let (_server, mut connection) = start(DATA_LEVEL_CLAIMS, None).await;
+    let (_server, mut connection) = start(Atomic).await;
     connection.set::<_, _, ()>("a", 1).await.unwrap();
     let script = "for i = 1, 40 do if #redis.call('KEYS', string.rep('*', i)) == 0 then return end end";
     let error = cmd("EVAL").arg(script).arg(0).exec_async(&mut connection).await.unwrap_err();
@@ -156,7 +150,7 @@ async fn script_that_never_finds_its_keys_gets_a_permanent_error() {
 
 #[tokio::test]
 async fn oversized_exec_fails_and_writes_nothing() {
-    let (server, mut connection) = start(DATA_LEVEL_CLAIMS, None).await;
+    let (server, mut connection) = start(Atomic).await;
     connection.setrange::<_, _, ()>("source", 7_000_000, "x").await.unwrap();
     // Small requests with large writes, and further commands that make the `EXEC` large.
     let exec = |keys: &[&str], further_commands| {
@@ -188,7 +182,7 @@ async fn oversized_exec_fails_and_writes_nothing() {
 
 #[tokio::test]
 async fn exec_of_scripts_without_declared_keys_may_write_more_than_one_slot_can() {
-    let (_server, mut connection) = start(DATA_LEVEL_ATOMIC, None).await;
+    let (_server, mut connection) = start(Atomic).await;
     let mut large = pipe();
     for key in ["a", "b", "c"] {
         large.atomic().cmd("EVAL").arg("return redis.call('SETRANGE', ARGV[1], 7000000, 'x')").arg(0).arg(key);
@@ -199,18 +193,17 @@ async fn exec_of_scripts_without_declared_keys_may_write_more_than_one_slot_can(
 #[tokio::test]
 async fn exec_that_executes_for_longer_than_a_script_may_is_one_transaction() {
     const BUSY: &str = "while os.clock() < 0.02 do end return redis.call('INCR', KEYS[1])";
-    let (server, mut connection) = start(DATA_LEVEL_ATOMIC, None).await;
+    let (server, mut connection) = start(Atomic).await;
     let mut large = pipe();
     (0..65).for_each(|key| _ = large.atomic().cmd("EVAL").arg(BUSY).arg(1).arg(key));
     assert_eq!(large.query_async(&mut connection).await, Ok(vec![1; 65]));
     assert_eq!(server.store.transactions.load(SeqCst), 1);
 }
 
-/// Below data level 5, commands on watched slots normally execute first. `SORT` must keep its place in the `EXEC`, because `BY` reads
-/// keys that preceding commands may write.
+/// `SORT` must keep its place in the `EXEC`, because `BY` reads keys that preceding commands may write.
 #[tokio::test]
 async fn sort_of_a_watched_key_sees_earlier_writes_of_the_same_exec() {
-    let (server, _) = start(DATA_LEVEL_4, None).await;
+    let (server, _) = start(Batch).await;
     let mut client = TcpStream::connect(server.address).await.unwrap();
     exchange(&mut client, b"MSET w_1 1 w_2 2\r\nRPUSH l 1 2\r\nWATCH l\r\n", "+OK\r\n:2\r\n+OK\r\n").await;
     let replies = "+OK\r\n+QUEUED\r\n+QUEUED\r\n*2\r\n+OK\r\n*2\r\n$1\r\n2\r\n$1\r\n1\r\n";
@@ -219,14 +212,15 @@ async fn sort_of_a_watched_key_sees_earlier_writes_of_the_same_exec() {
 
 #[tokio::test]
 async fn a_key_that_expires_while_a_script_runs_does_not_fail_it() {
-    let (server, _) = start(DATA_LEVEL_4, None).await;
+    let (server, _) = start(Batch).await;
     let mut client = TcpStream::connect(server.address).await.unwrap();
     exchange(&mut client, b"SET short 1 PX 60000\r\n", "+OK\r\n").await;
     let script = "EVAL \"redis.call('INCR', KEYS[1]) return redis.call('INCR', KEYS[2])\" 2 other short\r\n";
     let resume = send_until_paused(&server, &mut client, script, "other").await;
     server.store.clock_offset_ms.store(120_000, SeqCst);
     resume.send(()).unwrap();
-    exchange(&mut client, b"GET other\r\nGET short\r\n", ":2\r\n$1\r\n1\r\n$-1\r\n").await;
+    // The script executes as a whole after the expiry, and so creates the key again.
+    exchange(&mut client, b"GET other\r\nTTL short\r\n", ":1\r\n$1\r\n1\r\n:-1\r\n").await;
 }
 
 #[tokio::test]
@@ -242,8 +236,8 @@ async fn scan_in_a_script_respects_count_and_eventually_returns_every_key() {
             local keys = redis.call('SCAN', 0)[2]
             for _, key in ipairs(keys) do redis.call('DEL', key) end
         until #keys == 0";
-    for level in [DATA_LEVEL_4, DATA_LEVEL_ATOMIC] {
-        let (_server, mut connection) = start(level, None).await;
+    for setting in [Batch, Atomic] {
+        let (_server, mut connection) = start(setting).await;
         let items: Vec<_> = (0..300).map(|number| (format!("key:{number}"), 1)).collect();
         connection.mset::<_, _, ()>(&items).await.unwrap();
         let (mut cursor, mut found) = (0, 0);
@@ -265,7 +259,7 @@ async fn scan_in_a_script_respects_count_and_eventually_returns_every_key() {
 
 #[tokio::test]
 async fn a_blocking_pop_writes_only_the_slot_of_the_first_key_with_an_element() {
-    let (server, _) = start(DATA_LEVEL_ATOMIC, None).await;
+    let (server, _) = start(Atomic).await;
     let mut client = TcpStream::connect(server.address).await.unwrap();
     exchange(&mut client, b"RPUSH b 1 2\r\nRPUSH c 3\r\n", ":2\r\n:1\r\n").await;
     // A transaction on the slot of `a` or `c` now fails.
@@ -277,7 +271,7 @@ async fn a_blocking_pop_writes_only_the_slot_of_the_first_key_with_an_element() 
 #[tokio::test]
 async fn exec_that_fails_midway_says_that_parts_took_effect() {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
-    let (server, _) = start(DATA_LEVEL_ATOMIC, Some(CrossSlotTransactions::Batch)).await;
+    let (server, _) = start(Batch).await;
     let (mut client, mut replies) = (TcpStream::connect(server.address).await.unwrap(), String::new());
     server.store.read_only_slots.lock().unwrap().insert(slot(b"b"));
     client.write_all(b"MULTI\r\nRPUSH a 1\r\nRPUSH b 1\r\nKEYS *\r\nEXEC\r\nQUIT\r\n").await.unwrap();

@@ -9,9 +9,7 @@ use crate::memory::MemoryStore;
 use crate::server::{TestServer, serve};
 use annulus_redis::config::Limits;
 use annulus_redis::rdb::{FileWriter, Piece, Value};
-use annulus_redis::store::CommandStore;
 use bytes::Bytes;
-use dynamo::ring::DATA_LEVEL_1;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::path::Path;
@@ -180,17 +178,8 @@ async fn replies_match_redis() {
     for entry in std::fs::read_dir(scripts).unwrap() {
         let path = entry.unwrap().path();
         let script = std::fs::read_to_string(&path).unwrap();
-        let memory = || MemoryStore::new(Limits::default());
-        // Also test data level 1, which stores everything in the format that nodes of the first release can read.
-        for (resp_version, memory) in
-            [("2", memory()), ("3", memory()), ("2", MemoryStore::with_level(Limits::default(), DATA_LEVEL_1))]
-        {
-            // Data level 1 rewrites the whole collection on each change, which is too slow for large collections.
-            if memory.level() == DATA_LEVEL_1 && path.ends_with("large.txt") {
-                continue;
-            }
-            let level_note = if memory.level() == DATA_LEVEL_1 { ", stored as in the first release" } else { "" };
-            let server = serve(memory).await;
+        for resp_version in ["2", "3"] {
+            let server = serve(MemoryStore::new(Limits::default())).await;
             // If `ANNULUS_ADDRESS` is set, test a node of a real ring instead.
             let node = std::env::var("ANNULUS_ADDRESS").unwrap_or_else(|_| server.address.to_string());
             let mut redis = redis_server.connect().await;
@@ -205,7 +194,7 @@ async fn replies_match_redis() {
             }
             let found = compare(&script, &mut redis, &mut annulus).await;
             if !found.is_empty() {
-                let _ = writeln!(differences, "== {} in RESP{resp_version}{level_note}\n{found}", path.display());
+                let _ = writeln!(differences, "== {} in RESP{resp_version}\n{found}", path.display());
             }
         }
     }

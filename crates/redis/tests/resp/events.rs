@@ -75,5 +75,4 @@ async fn changed_fields_are_published_to_users_that_may_read_the_key() {
         let words = words.map(|word| format!("${}\r\n{word}\r\n", word.len()));
         exchange(&mut subscriber, b"", &format!("*4\r\n{}", words.concat())).await;
     }
-    Client::at_level(5).await.check("CONFIG SET notify-keyspace-events Th => -ERR ANNULUS unsupported…").await;
 }

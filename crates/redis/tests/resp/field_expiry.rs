@@ -1,5 +1,5 @@
-//! Tests the expiry of hash fields. The tests run every hash command before and after a field expires, compare random commands with
-//! a simple model, and check the required data level. The server runs on a `MemoryStore`, an in-memory stand-in for the cluster.
+//! Tests the expiry of hash fields. The tests run every hash command before and after a field expires, and compare random commands with
+//! a simple model. The server runs on a `MemoryStore`, an in-memory stand-in for the cluster.
 
 use crate::memory::MemoryStore;
 use crate::server::{TestServer, open_connection, serve};
@@ -7,7 +7,6 @@ use annulus_redis::config::Limits;
 use annulus_redis::store::{CommandStore, Consistency, KeyValue};
 use annulus_redis::{expire_program, has_more_expired_fields};
 use bytes::Bytes;
-use dynamo::ring::DATA_LEVEL_3;
 use proptest::prelude::*;
 use redis::Value;
 use redis::aio::MultiplexedConnection;
@@ -411,47 +410,20 @@ proptest! {
 }
 
 #[tokio::test]
-async fn field_expiry_requires_data_level_3() {
-    let memory = MemoryStore::with_level(Limits::default(), DATA_LEVEL_3 - 1);
-    let mut client = Client::with_store(memory.clone()).await;
+async fn hash_is_stored_as_before_once_no_field_expires() {
+    let mut client = Client::with_store(MemoryStore::new(Limits::default())).await;
     fill(&mut client, "h", &["a", "b"], 0).await;
     fill(&mut client, "large", &["a", "b"], 600).await;
-    let expected = "needs spec.dataLevel 3";
-    for command in [
-        "HEXPIRE h 100 FIELDS 1 a",
-        "HPEXPIRE h 100 FIELDS 1 a",
-        "HEXPIREAT h 100 FIELDS 1 a",
-        "HPEXPIREAT h 100 FIELDS 1 a",
-        "HTTL h FIELDS 1 a",
-        "HPTTL h FIELDS 1 a",
-        "HEXPIRETIME h FIELDS 1 a",
-        "HPEXPIRETIME h FIELDS 1 a",
-        "HPERSIST h FIELDS 1 a",
-        "HGETEX h EX 100 FIELDS 1 a",
-        "HSETEX h EX 100 FIELDS 1 a 5",
-        "EVAL return(redis.call('HEXPIRE',KEYS[1],'100','FIELDS','1','a')) 1 h",
-    ] {
-        let error = client.try_query(command).await.unwrap_err();
-        assert!(error.contains(expected), "{command}: {error}");
-    }
-    let mut raised = Client::with_store(memory.clone_at_level(DATA_LEVEL_3)).await;
-    let dumped = {
-        raised.query("HEXPIRE h 100 FIELDS 1 a").await;
-        let Value::BulkString(dumped) = raised.query("DUMP h").await else { panic!("there is no hash") };
-        raised.query("HPERSIST h FIELDS 1 a").await;
-        dumped
-    };
-    let error = client.try_command(&[&b"RESTORE"[..], b"other", b"0", &dumped]).await.unwrap_err();
-    assert!(error.contains(expected), "{error}");
-
-    // After `HPERSIST`, the hash has no expiring fields, so it is stored exactly as it is at data level 2.
     let value =
         |memory: &MemoryStore| memory.object(b"h").siblings().next().map(|(_, value)| value.payload.clone());
-    assert_eq!(value(&raised.memory), value(&memory));
-    // Hashes that were written at data level 2 support field expiry at level 3. `HEXPIRE` replies 2 when it deletes a field.
+    let before = value(&client.memory);
+    client.query("HEXPIRE h 100 FIELDS 1 a").await;
+    client.query("HPERSIST h FIELDS 1 a").await;
+    assert_eq!(value(&client.memory), before);
+    // `HEXPIRE` replies 2 when it deletes a field.
     for key in ["h", "large"] {
-        assert_eq!(raised.fields(key).await, client.fields(key).await);
-        assert_eq!(raised.query(&format!("HEXPIRE {key} 0 FIELDS 1 a")).await, Value::Array(vec![Value::Int(2)]));
-        assert_eq!(raised.fields(key).await.len() + 1, client.fields(key).await.len());
+        let count = client.fields(key).await.len();
+        assert_eq!(client.query(&format!("HEXPIRE {key} 0 FIELDS 1 a")).await, Value::Array(vec![Value::Int(2)]));
+        assert_eq!(client.fields(key).await.len() + 1, count);
     }
 }

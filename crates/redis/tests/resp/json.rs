@@ -155,19 +155,10 @@ async fn document_is_a_key_like_any_other() {
     client.restored_from_backup().await.check("JSON.GET renamed => [5]\nEXPIRETIME renamed => :9999999999").await;
     let dump: Vec<u8> = command("DUMP k").query_async(&mut client.connection).await.unwrap();
     assert!(dump.starts_with(b"\x07\x81\x45\xe2\x52\x38\xdf\x91\x2c\x03\x05\x03[5]\0"), "{dump:?}");
-    let mut older = Client::at_level(5).await;
-    let error = command("RESTORE k 0").arg(dump).exec_async(&mut older.connection).await.unwrap_err();
-    assert!(error.to_string().contains("needs spec.dataLevel 6"), "{error}");
 }
 
 #[tokio::test]
-async fn commands_are_available_from_data_level_6() {
-    let transcript = "
-        JSON.SET k $ 1 => -ERR ANNULUS unsupported: 'json.set' needs spec.dataLevel 6…
-        EVAL return(redis.pcall('json.set','k','$',1)) 0 => -ERR ANNULUS unsupported…
-        COMMAND INFO json.set => (nil)
-        MODULE LIST => ()";
-    Client::at_level(5).await.check(transcript).await;
+async fn commands_and_their_module_are_listed() {
     let transcript = "
         COMMAND GETKEYS json.mset a $ 1 b $ 2 => (a b)
         COMMAND LIST FILTERBY MODULE ReJSON => (json.arrappend …

@@ -2,6 +2,7 @@
 //!
 //! The server under test runs on an in-memory store. `exchange` sends raw bytes, and asserts which bytes are received next.
 
+use crate::collections::rewrite_head;
 use crate::memory::MemoryStore;
 use crate::server::{TestServer, acl_file, connect, exchange, open_connection, serve};
 use crate::transcript::{Client, command};
@@ -131,11 +132,10 @@ async fn small_hashes_keep_the_order_of_insertion() {
 /// The insertion order is not recorded for a hash that was created below data level 5, or that has more than 512 fields.
 #[tokio::test]
 async fn hashes_without_an_insertion_order_return_all_fields() {
-    let (old_data_level, new_data_level) = (4, 5);
-    let earlier = serve(MemoryStore::with_level(Limits::default(), old_data_level)).await;
-    query::<u64>(&mut client(&earlier).await, "HSET h one 1 two 2 three 3").await;
-    let server = serve(earlier.store.clone_at_level(new_data_level)).await;
+    let server = serve(MemoryStore::new(Limits::default())).await;
     let mut client = client(&server).await;
+    query::<u64>(&mut client, "HSET h one 1 two 2 three 3").await;
+    rewrite_head(&server.store, b"h", |head| head.metadata.clear());
     query::<u64>(&mut client, "HSET h four 4").await;
     assert_eq!(query::<Vec<String>>(&mut client, "HKEYS h").await, ["four", "one", "three", "two"]);
     let pairs: String = (0..600).map(|number| format!(" f{number} v")).collect();

@@ -1,7 +1,6 @@
 //! Tests `KEYS`, `SCAN`, `DBSIZE`, `RANDOMKEY` and flushes in transactions and scripts.
 
 use crate::transcript::Client;
-use dynamo::ring::DATA_LEVEL_MAX;
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering::SeqCst;
 
@@ -20,7 +19,7 @@ async fn exec(client: &mut Client, commands: &str) -> String {
 
 #[tokio::test]
 async fn listings_of_a_transaction_include_its_writes_and_deletions() {
-    let mut client = Client::at_level(DATA_LEVEL_MAX).await;
+    let mut client = Client::new().await;
     client.query("SET old 1").await;
     for (commands, expected) in [
         ("DBSIZE, KEYS *, RANDOMKEY, SCAN 0", "(:1 (old) old (0 (old)))"),
@@ -38,7 +37,7 @@ async fn listings_of_a_transaction_include_its_writes_and_deletions() {
 
 #[tokio::test]
 async fn each_randomkey_of_a_transaction_chooses_again() {
-    let mut client = Client::at_level(DATA_LEVEL_MAX).await;
+    let mut client = Client::new().await;
     client.query(&format!("MSET{}", String::from_iter((0..200).map(|key| format!(" {key} 1"))))).await;
     let reply = exec(&mut client, &["RANDOMKEY"; 20].join(", ")).await;
     assert!(BTreeSet::from_iter(reply.trim_matches(['(', ')']).split(' ')).len() > 5, "{reply}");
@@ -51,12 +50,12 @@ async fn listings_of_a_script_include_its_writes_and_deletions() {
         EVAL "redis.call('SET', 'new', 1) return {redis.call('KEYS', 'n*'), redis.call('DBSIZE')}" 0 => ((new) :2)
         EVAL "redis.call('DEL', 'old', 'new') redis.call('SET', 'a', 1) return redis.call('SCAN', 0)" 0 => (0 (a))
         EVAL "return redis.call('FLUSHDB')" 0 => -ERR This Redis command is not allowed from script…"#;
-    Client::at_level(DATA_LEVEL_MAX).await.check(transcript).await;
+    Client::new().await.check(transcript).await;
 }
 
 #[tokio::test]
 async fn scan_returns_each_key_that_its_script_has_created() {
-    let mut client = Client::at_level(DATA_LEVEL_MAX).await;
+    let mut client = Client::new().await;
     let script = "for i = 1, 100 do redis.call('SET', ARGV[1] .. i, 1) end
         local cursor, count = 0, 0
         repeat
@@ -70,7 +69,7 @@ async fn scan_returns_each_key_that_its_script_has_created() {
 
 #[tokio::test]
 async fn flush_in_a_transaction_removes_the_earlier_values_of_its_databases() {
-    let mut client = Client::at_level(DATA_LEVEL_MAX).await;
+    let mut client = Client::new().await;
     exec(&mut client, "SET read 1, SET unread 1, SELECT 1, SET other 1, SELECT 0").await;
     for (commands, expected) in [
         ("FLUSHDB now, DBSIZE", "(-ERR syntax error :2)"),

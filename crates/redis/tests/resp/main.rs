@@ -2,7 +2,8 @@
 //!
 //! `differential` compares replies with those of a real Redis server, and `newer_commands` covers commands that cannot be compared.
 //! `raw` checks the exact bytes on the wire. `libraries` covers behavior that client libraries depend on. `pressure` covers a node
-//! whose memory for clients runs out. `transfers` covers commands such as `RENAME` across hash slots below data level 5.
+//! whose memory for clients runs out. `transfers` covers commands such as `RENAME` across hash slots. `old_formats` builds the data of
+//! earlier data levels.
 
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
 
@@ -24,6 +25,8 @@ mod long_replies;
 mod memory;
 mod memory_limits;
 mod newer_commands;
+#[allow(dead_code, reason = "some formats are used only by the tests of the node")]
+mod old_formats;
 mod ordering;
 mod overload;
 mod pipelines;

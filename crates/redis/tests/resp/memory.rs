@@ -19,7 +19,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use dynamo::hlc::Hlc;
 use dynamo::object::{Actor, Change, Object, Outcome, Value, WriteContext};
 use dynamo::preference::MemberIndex;
-use dynamo::ring::{DATA_LEVEL_1, Member, Placement, Policy, Ring, RingView};
+use dynamo::ring::{Member, Placement, Policy, Ring, RingView};
 use dynamo::token::{HashKey, first_token, last_token, slot};
 use futures::future::BoxFuture;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -82,9 +82,6 @@ pub struct Shared {
     /// Number of upcoming programs that will find that another client has just written their keys.
     pub conflicts_left: AtomicU64,
     pub ring_missing: AtomicBool,
-    /// Whether the store claims to report all changed keys for `CLIENT TRACKING`. This store never reports any, so a
-    /// test that sets this flag must report them itself.
-    pub reports_changes: AtomicBool,
     /// The names of the members to report as unreachable.
     pub unreachable: Mutex<Vec<String>>,
     /// The cluster-wide settings: eviction and read-only mode.
@@ -104,29 +101,11 @@ impl MemoryStore {
         Self::with_addresses(limits, ["127.0.0.1:7001", "node-1.demo:6379", "[::1]:6379"])
     }
 
-    /// Creates a store whose ring has this data level.
-    pub fn with_level(limits: Limits, level: u32) -> Self {
-        let addresses = ["127.0.0.1:7001", "node-1.demo:6379", "[::1]:6379"];
-        Self::with_ring(limits, Ring { level, created_at_level: Some(level), ..ring(addresses) })
-    }
-
-    /// Returns a store with the same objects, limits and members, and another data level.
-    pub fn clone_at_level(&self, level: u32) -> Self {
-        let other = Self::with_ring(self.limits.clone(), Ring { level, ..self.view.ring().clone() });
-        other.objects.lock().unwrap().clone_from(&self.objects.lock().unwrap());
-        other.last_timestamp.store(self.last_timestamp.load(SeqCst), SeqCst);
-        other
-    }
-
     pub fn with_addresses(limits: Limits, addresses: [&str; 3]) -> Self {
-        Self::with_ring(limits, ring(addresses))
-    }
-
-    fn with_ring(limits: Limits, ring: Ring) -> Self {
         let front_metrics = Arc::new(FrontEndMetrics::new(&limits));
         Self(Arc::new(Shared {
             objects: Mutex::default(),
-            view: Arc::new(RingView::new(ring).unwrap()),
+            view: Arc::new(RingView::new(ring(addresses)).unwrap()),
             broker: Arc::default(),
             hot_keys: Arc::default(),
             program_runner: Runner::new(Arc::new(limits.clone())).with_memory(front_metrics.memory.clone()),
@@ -147,7 +126,6 @@ impl MemoryStore {
             announcements: AtomicU64::new(0),
             conflicts_left: AtomicU64::new(0),
             ring_missing: AtomicBool::new(false),
-            reports_changes: AtomicBool::new(false),
             unreachable: Mutex::default(),
             policy: Mutex::default(),
         }))
@@ -164,19 +142,14 @@ impl MemoryStore {
         self.objects.lock().unwrap().get(&self.storage_key(key)).cloned().unwrap_or_default()
     }
 
-    /// Applies a change to a key, and stores the result in the format of data level 1.
-    pub fn apply_legacy_change(&self, key: &[u8], change: &Change) {
-        let now_ms = self.now_ms();
-        let (actor, timestamp) = (WRITE_ACTOR, self.next_timestamp(now_ms));
-        let context = WriteContext { actor, timestamp, now_ms, level: DATA_LEVEL_1 };
-        let mut objects = self.objects.lock().unwrap();
-        let object = objects.entry(self.storage_key(key)).or_default();
-        *object = object.change(change, context).0.unwrap();
+    pub fn insert(&self, key: &[u8], object: Object) {
+        self.last_timestamp.fetch_max(object.max_timestamp().unwrap_or_default().0, SeqCst);
+        self.objects.lock().unwrap().insert(self.storage_key(key), object);
     }
 
-    /// Removes the tombstones of deleted keys.
-    pub fn remove_tombstones(&self) {
-        self.objects.lock().unwrap().retain(|_, object| object.visible_ignoring_expiry().is_some());
+    /// Removes a key without leaving a tombstone.
+    pub fn remove(&self, key: &[u8]) {
+        self.objects.lock().unwrap().remove(&self.storage_key(key));
     }
 
     /// Returns all keys in their stored form.
@@ -264,7 +237,7 @@ impl CommandStore for MemoryStore {
             let mut objects = self.objects.lock().unwrap();
             let object = objects.entry(self.storage_key(&key)).or_default();
             let actor = WRITE_ACTOR;
-            let context = WriteContext { actor, timestamp, now_ms, level: self.level() };
+            let context = WriteContext { actor, timestamp, now_ms };
             let (changed, outcome) = object.change(&change, context);
             let Some(changed) = changed else { return outcome };
             if let Err(refusal) = ObjectBounds::of(&self.limits).check(&changed) {
@@ -294,10 +267,6 @@ impl CommandStore for MemoryStore {
         let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap();
         let frozen_at_ms = Some(self.frozen_at_ms.load(SeqCst)).filter(|&at_ms| at_ms > 0);
         frozen_at_ms.unwrap_or(now.as_millis() as u64) + self.clock_offset_ms.load(SeqCst)
-    }
-
-    fn level(&self) -> u32 {
-        self.ring().map_or(DATA_LEVEL_1, |view| view.ring().level)
     }
 
     fn cluster(&self) -> Option<&dyn KeyValue> {
@@ -344,7 +313,7 @@ impl KeyValue for MemoryStore {
                 let (objects, slot) = (Arc::new(objects), wanted.first().map(|key| slot(key)));
                 let timestamp = self.next_timestamp(now_ms);
                 let actor = TRANSACTION_ACTOR;
-                let write_context = WriteContext { actor, timestamp, now_ms, level: self.level() };
+                let write_context = WriteContext { actor, timestamp, now_ms };
                 self.program_runs.fetch_add(1, SeqCst);
                 match self.program_runner.run(&program, &Snapshot { objects, slot, write_context }) {
                     // Large collections are split into pages, each under its own key. A program requests a page a second time only
@@ -400,10 +369,6 @@ impl KeyValue for MemoryStore {
         self.broker.clone()
     }
 
-    fn tracks_all_changes(&self) -> bool {
-        self.reports_changes.load(SeqCst)
-    }
-
     async fn scan_filtered(
         &self,
         partition: u32,
@@ -435,14 +400,14 @@ impl KeyValue for MemoryStore {
         unimplemented!()
     }
 
-    async fn key_count(&self, database: Database, _: Consistency) -> Result<Option<u64>, RequestError> {
+    async fn key_count(&self, database: Database, _: Consistency) -> Result<u64, RequestError> {
         let now_ms = self.now_ms();
         let count = || {
             let objects = self.objects.lock().unwrap();
             let in_database = objects.iter().filter(|(key, _)| Database::of_key(&key[TOKEN_BYTES..]) == database);
             in_database.filter(|(_, object)| object.visible(now_ms).is_some()).count() as u64
         };
-        self.simulate(count).await.map(Some)
+        self.simulate(count).await
     }
 
     fn ring(&self) -> Option<Arc<RingView>> {

@@ -476,12 +476,12 @@ async fn too_slow_or_too_deep_lua_patterns_fail_the_script() {
     exchange(&mut connection, b"PING\r\n", "+PONG\r\n").await;
 }
 
-/// The store lists loaded scripts in internal Redis sets, each of which is limited to `collection_bytes_max`.
+/// The store lists loaded scripts in internal strings, each of which is limited to `value_bytes_max`.
 #[tokio::test]
-async fn more_scripts_than_fit_in_one_set_can_be_loaded_and_flushed() {
-    let limits = Limits { collection_bytes_max: 4 << 10, ..Limits::default() };
+async fn more_scripts_than_fit_in_one_index_can_be_loaded_and_flushed() {
+    let limits = Limits { value_bytes_max: 4 << 10, ..Limits::default() };
     let (_server, mut connection) = connect(limits).await;
-    for script in 100..500 {
+    for script in 100..2100 {
         exchange(&mut connection, format!("SCRIPT LOAD \"return {script}\"\r\n").as_bytes(), "$40\r\n").await;
         let mut digest_line = [0; 42];
         connection.read_exact(&mut digest_line).await.unwrap();

@@ -196,14 +196,12 @@ async fn flush_invalidates_all_keys_of_its_client() {
 
 /// By default, the test store does not report changed keys, like a node of an older version.
 #[tokio::test]
-async fn tracking_bcast_invalidates_everything_if_changed_keys_are_not_reported() {
+async fn tracking_bcast_invalidates_the_keys_that_the_client_writes() {
     let (_server, mut connection) = connect(Limits::default()).await;
     exchange(&mut connection, b"HELLO 3\r\n", &hello()).await;
-    // `a1` is invalidated immediately, because the client wrote it and it matches a prefix. A second later, a null (`_`)
-    // invalidates all keys.
+    // `a1` is invalidated immediately, because the client wrote it and it matches a prefix.
     let request = b"CLIENT TRACKING ON BCAST PREFIX a PREFIX b\r\nSET a1 1\r\nSET c1 1\r\n";
-    let expected =
-        "+OK\r\n+OK\r\n+OK\r\n>2\r\n$10\r\ninvalidate\r\n*1\r\n$2\r\na1\r\n>2\r\n$10\r\ninvalidate\r\n_\r\n";
+    let expected = "+OK\r\n+OK\r\n+OK\r\n>2\r\n$10\r\ninvalidate\r\n*1\r\n$2\r\na1\r\n";
     exchange(&mut connection, request, expected).await;
 }
 
@@ -211,7 +209,6 @@ async fn tracking_bcast_invalidates_everything_if_changed_keys_are_not_reported(
 #[tokio::test]
 async fn tracking_bcast_invalidates_changed_keys_by_name() {
     let (server, mut connection) = connect(Limits::default()).await;
-    server.store.reports_changes.store(true, SeqCst);
     exchange(&mut connection, b"HELLO 3\r\n", &hello()).await;
     exchange(&mut connection, b"CLIENT TRACKING ON BCAST PREFIX a PREFIX b\r\n", "+OK\r\n").await;
     // Wait for more than a second, to check that the server does not invalidate all keys.
@@ -246,30 +243,6 @@ async fn invalidations_can_be_redirected_to_another_connection() {
         "-ERR The client ID you want redirect to does not exist",
     )
     .await;
-}
-
-/// Below data level 6, the leader of a hash slot may be a node of version 0.6.0.
-#[tokio::test]
-async fn options_that_older_nodes_lack_need_data_level_6() {
-    let mut client = Client::at_level(5).await;
-    let similar_words = "
-        MSETEX 1 nx xx => :1
-        XADD acked MAXLEN 9 1 keepref idmp => 1-0
-        XTRIM acked MAXLEN 0 => :1
-        XGROUP CREATE acked claim $ => OK
-        XREADGROUP GROUP claim claim STREAMS acked > => nil
-        ZUNIONSTORE z 2 aggregate count => :0
-        BITOP OR diff one => :0";
-    client.check(similar_words).await;
-    let transactions = client.server.store.transactions.load(SeqCst);
-    let lines = "INCREX n,XNACK s g FAIL IDS 1 1,MSETEX 1 a 1 nx,XCFGSET s IDMP-MAXSIZE 1,BITOP one a b,BITOP DIFF a b c,\
-        XADD s MAXLEN ~ 1 acked * f v,XADD s IDMPAUTO p * f v,XTRIM s MAXLEN 1 DELREF,ZUNION 1 a AGGREGATE count,\
-        ZINTERSTORE z 1 a WEIGHTS 2 AGGREGATE COUNT,XREADGROUP GROUP claim claim CLAIM 1 STREAMS acked >";
-    for line in lines.split(',') {
-        let reply = client.query(line).await;
-        assert!(reply.contains("needs spec.dataLevel 6"), "{line}: {reply}");
-    }
-    assert_eq!(client.server.store.transactions.load(SeqCst), transactions, "a command was sent to the leader");
 }
 
 #[tokio::test]

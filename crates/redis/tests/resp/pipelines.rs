@@ -29,10 +29,10 @@ async fn wait_until_written(server: &TestServer, key: &str) {
 #[tokio::test]
 async fn push_waits_for_earlier_writes_unless_the_order_is_by_key() {
     for (pipeline_order, cross_slot_transactions, is_ordered) in [
-        (None, None, true),
-        (Some(PipelineOrder::Key), None, false),
-        (None, Some(CrossSlotTransactions::Batch), false),
-        (Some(PipelineOrder::Connection), Some(CrossSlotTransactions::Refuse), true),
+        (None, CrossSlotTransactions::Atomic, true),
+        (Some(PipelineOrder::Key), CrossSlotTransactions::Atomic, false),
+        (None, CrossSlotTransactions::Batch, false),
+        (Some(PipelineOrder::Connection), CrossSlotTransactions::Refuse, true),
     ] {
         let redis = RedisSettings { pipeline_order, cross_slot_transactions, ..RedisSettings::default() };
         let (server, mut client) = connect(Limits { redis, ..Limits::default() }).await;

@@ -2,6 +2,9 @@
 //! script.
 
 use crate::transcript::Client;
+use annulus_redis::database::Database;
+use annulus_redis::store::{CommandStore, Consistency};
+use dynamo::object::Change;
 use std::collections::HashSet;
 use std::sync::atomic::Ordering::SeqCst;
 
@@ -165,4 +168,24 @@ async fn error_after_a_write_keeps_the_text_of_the_script() {
     for reply in [eval(&mut client, body).await, call_function(&mut client, body).await] {
         assert!(reply.contains("order refused; nothing was written") && reply.ends_with("took effect"), "{reply}");
     }
+}
+
+/// Versions up to 0.11.0 list scripts in a set of cells.
+#[tokio::test]
+async fn script_flush_removes_the_scripts_of_both_indexes() {
+    let mut client = Client::new().await;
+    let store = client.server.store.clone();
+    let stored = |key: String| Database::SCRIPTS.stored_key(&key.into());
+    let old = client.query("SCRIPT LOAD return(1)").await;
+    store.remove(&stored(format!("listed:{old:.2}")));
+    let listing = Change::AddMembers(vec![old.clone().into()]);
+    store.change(stored(format!("loaded:{old:.2}")), listing, Consistency::default()).await.unwrap();
+
+    let new = client.query("SCRIPT LOAD return(2)").await;
+    client.check(&format!("SCRIPT LOAD return(2) => {new}")).await;
+    let index = store.object(&stored(format!("listed:{new:.2}")));
+    assert_eq!(index.visible_ignoring_expiry().unwrap().string(), new, "the script is listed once");
+
+    client.check(&format!("SCRIPT FLUSH => OK\nSCRIPT EXISTS {old} {new} => (:0 :0)")).await;
+    assert!(store.keys().iter().all(|key| store.object(key).visible_ignoring_expiry().is_none()));
 }

@@ -23,8 +23,7 @@ async fn script_is_ordered_with_commands_on_its_undeclared_keys() {
 
 #[tokio::test]
 async fn aborted_transaction_does_not_change_the_session() {
-    let redis =
-        RedisSettings { cross_slot_transactions: Some(CrossSlotTransactions::Refuse), ..Default::default() };
+    let redis = RedisSettings { cross_slot_transactions: CrossSlotTransactions::Refuse, ..Default::default() };
     let (server, mut connection) = connect(Limits { redis, ..Limits::default() }).await;
     let mut other = TcpStream::connect(server.address).await.unwrap();
     exchange(&mut connection, b"WATCH k\r\n", "+OK\r\n").await;

@@ -20,10 +20,6 @@ impl Client {
         Self::start(MemoryStore::new(Limits::default()), "resp2").await
     }
 
-    pub async fn at_level(level: u32) -> Self {
-        Self::start(MemoryStore::with_level(Limits::default(), level), "resp2").await
-    }
-
     pub async fn start(store: MemoryStore, protocol: &str) -> Self {
         let server = serve(store).await;
         let client = redis::Client::open(format!("redis://{}/?protocol={protocol}", server.address)).unwrap();

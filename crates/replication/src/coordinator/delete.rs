@@ -98,7 +98,7 @@ impl WriteAttempt<'_> {
             _ => {}
         }
         let started = match mode {
-            TimestampMode::Within(_) => now,
+            TimestampMode::Local => now,
             TimestampMode::Proposed(proposed) if proposed.plus_ms(PROPOSAL_AGE_MAX_MS) >= now => proposed.min(now),
             // The tombstone cannot be backdated. A final timestamp must not change, and a proposed one that is too
             // old must be rejected.

@@ -8,10 +8,9 @@ use super::Coordinator;
 use super::get::SMALL_BYTES_MAX;
 use super::put::WriteAttempt;
 use crate::peers::{Handled, failure_reply, invalid_request};
-use crate::quorum::attempt::AttemptError;
 use crate::quorum::forward::decode_required_acks;
 use crate::quorum::replies::reply_when_durable;
-use crate::quorum::timestamps::{TimestampFields, Timestamps, outcome_unknown};
+use crate::quorum::timestamps::{Timestamps, mode_from_fields, outcome_unknown};
 use crate::replica::{HashedValue, LocalRead, ReadPermit, ReplicaError};
 use crate::ring_state::InstalledRing;
 use annulus_proto::uuid_from;
@@ -21,7 +20,6 @@ use annulus_proto::v1::{
 use annulus_store::{Causality, Consistency, Write};
 use bytes::Bytes;
 use dynamo::object::{Context, Payload};
-use dynamo::timestamping::TimestampMode;
 use dynamo::token::Token;
 use futures::future::BoxFuture;
 use smallvec::SmallVec;
@@ -177,11 +175,7 @@ impl Coordinator {
         if !installed.me.is_some_and(|me| installed.placement(token).contains(me)) {
             return Err(failure_reply(failure::Code::NotAReplica, "this node is not a replica of the key"));
         }
-        if let Some(change) = message.change {
-            return Box::pin(self.transactions.handle_change(key, change, message.required_acks)).await;
-        }
-        let Coordinate { after, until, timestamp, is_final, .. } = message;
-        let timestamp_mode = TimestampMode::from(TimestampFields { after, until, timestamp, is_final });
+        let timestamp_mode = mode_from_fields(message.timestamp, message.is_final);
         let (write, options) = write_from_message(message).map_err(invalid_request)?;
         let write = &write;
         let timestamps = &Timestamps::received(timestamp_mode);
@@ -198,19 +192,10 @@ impl Coordinator {
                     Err(outcome_unknown().into())
                 }
             };
-            let written = written.map_err(|error| match (error, timestamps.local_mode()) {
-                // The write may have been passed to a transaction that timed out but can still commit. The reply must then not
-                // claim that nothing was written.
-                _ if timestamps.may_be_applied() => outcome_unknown().into(),
-                // Below data level 5, a write has a range (`span`) of allowed timestamps. `remaining` is the part that is still
-                // allowed. If the range has shrunk on this node, make the sender retry with a timestamp later than its new start.
-                (AttemptError::Retry | AttemptError::RingChanged(_), remaining @ TimestampMode::Within(span))
-                    if remaining != timestamp_mode =>
-                {
-                    AttemptError::TimestampRejected(span.after)
-                }
-                (error, _) => error,
-            })?;
+            // The write may have been passed to a transaction that timed out but can still commit. The reply must then not claim that
+            // nothing was written.
+            let written = written
+                .map_err(|error| if timestamps.may_be_applied() { outcome_unknown().into() } else { error })?;
             let timestamp = written.timestamp.0;
             let context = written.context.encode();
             Ok(Coordinated {

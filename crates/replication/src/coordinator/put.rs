@@ -22,7 +22,6 @@ use dynamo::hlc::Hlc;
 use dynamo::object::{Context, Payload};
 use dynamo::preference::MemberIndex;
 use dynamo::replicate::blocking_full_members;
-use dynamo::ring::DATA_LEVEL_EXACT_DELETE;
 use dynamo::timestamping::TimestampMode;
 use dynamo::token::Token;
 use dynamo::write::{OnClaim, Route, Step, StepResult};
@@ -60,7 +59,7 @@ impl Coordinator {
         let replica = &self.quorum.replica;
         replica.clock.wall.settled().await;
         let corrections = replica.clock.wall.corrections();
-        let timestamps = Timestamps::new(replica, &write.payload, None);
+        let timestamps = Timestamps::new(&write.payload, None);
         let installed = &self.quorum.installed()?;
         let token = installed.view.token(key);
         WriteAttempt { coordinator: self, installed, key, token, write, options, timestamps: &timestamps }
@@ -72,12 +71,7 @@ impl Coordinator {
 impl<'a> WriteAttempt<'a> {
     pub(super) fn route(&self) -> Route<'a> {
         let Self { installed, write, token, .. } = *self;
-        Route {
-            write,
-            placement: installed.placement(token),
-            me: installed.me,
-            level: installed.view.ring().level,
-        }
+        Route { write, placement: installed.placement(token), me: installed.me }
     }
 
     /// Returns the first step of a client's write.
@@ -286,7 +280,7 @@ impl<'a> WriteAttempt<'a> {
                 return Err(outcome_unknown().into());
             }
             return Err(match timestamp_mode {
-                TimestampMode::Within(_) => AttemptError::Retry,
+                TimestampMode::Local => AttemptError::Retry,
                 TimestampMode::Proposed(_) | TimestampMode::Final(_) => {
                     AttemptError::TimestampRejected(replica.clock.now())
                 }
@@ -329,7 +323,7 @@ impl<'a> WriteAttempt<'a> {
     /// Stores a write on fallbacks when no replica is reachable. The write is *blind*: this node has no copy of the key, so the
     /// value becomes a sibling of any values that the replicas have, and an overwrite hides them by its timestamp.
     async fn store_on_fallbacks(&self) -> Result<StepResult, AttemptError> {
-        let Self { coordinator, installed, key, write, timestamps, .. } = *self;
+        let Self { coordinator, key, write, timestamps, .. } = *self;
         let timestamp_mode = timestamps.local_mode();
         let guard = coordinator.quorum.replica.grace_period_guard();
         let CoordinatedWrite { encoded, written, .. } =
@@ -341,13 +335,11 @@ impl<'a> WriteAttempt<'a> {
         if replication.is_claimed() {
             self.wait_for_transactions().await?;
         }
-        if installed.view.ring().level >= DATA_LEVEL_EXACT_DELETE {
-            // A later deletion would find no value on the replicas, and so would backdate its tombstone. Delay the
-            // acknowledgement until even a backdated tombstone would replace this write. The extra millisecond
-            // covers the fraction of a millisecond in a timestamp. The wait also keeps a blind overwrite from
-            // hiding a later put whose coordinator has a slower clock.
-            sleep_until(timestamped_at + Duration::from_millis(BACKDATING_MS + 1)).await;
-        }
+        // A later deletion would find no value on the replicas, and so would backdate its tombstone. Delay the
+        // acknowledgement until even a backdated tombstone would replace this write. The extra millisecond
+        // covers the fraction of a millisecond in a timestamp. The wait also keeps a blind overwrite from
+        // hiding a later put whose coordinator has a slower clock.
+        sleep_until(timestamped_at + Duration::from_millis(BACKDATING_MS + 1)).await;
         Ok(StepResult::Written(written))
     }
 }

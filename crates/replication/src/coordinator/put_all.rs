@@ -47,10 +47,7 @@ impl Coordinator {
         let mut order: Vec<(u16, usize)> =
             writes.iter().map(|(key, _)| slot(key).reverse_bits()).zip(0..).collect();
         order.sort_unstable();
-        // Sharing requires a data level at which a write keeps its timestamp across retries.
-        let may_share = replica.timestamper.uses_single_timestamp();
-        let sharing =
-            order.chunk_by(|first, second| first.0 == second.0).filter(|slot| may_share && slot.len() > 1);
+        let sharing = order.chunk_by(|first, second| first.0 == second.0).filter(|slot| slot.len() > 1);
         let sharing_keys = Vec::from_iter(sharing.flatten().map(|&(_, index)| writes[index].0.clone()));
         // Boxed to keep the future small for writes that share no timestamp.
         let newest = if sharing_keys.is_empty() {
@@ -62,7 +59,7 @@ impl Coordinator {
         let mut plan = |position: usize| {
             let is_same_slot = |other: usize| order.get(other).is_some_and(|other| other.0 == order[position].0);
             let continues_slot = position > 0 && is_same_slot(position - 1);
-            let is_shared = may_share && (continues_slot || is_same_slot(position + 1));
+            let is_shared = continues_slot || is_same_slot(position + 1);
             let age_max =
                 if continues_slot { replica.timestamper.write_lifetime() / 2 } else { SHARED_TIMESTAMP_AGE_MAX };
             if is_shared && shared.is_none_or(|shared| shared.chosen_at.elapsed() > age_max) {
@@ -103,10 +100,8 @@ impl Coordinator {
             return group.iter().map(|(index, _)| (*index, Err(RequestError::NoRing))).collect();
         };
         let corrections = replica.clock.wall.corrections();
-        let timestamps: Vec<_> = group
-            .iter()
-            .map(|&(index, shared)| Timestamps::new(replica, &writes[index].1.payload, shared))
-            .collect();
+        let timestamps: Vec<_> =
+            group.iter().map(|&(index, shared)| Timestamps::new(&writes[index].1.payload, shared)).collect();
         let mut grouped = Vec::with_capacity(group.len());
         let others = FuturesUnordered::new();
         let complete = |index: usize, attempt, stored| {

@@ -6,7 +6,6 @@ use crate::quorum::replicate::Replication;
 use annulus_store::{Consistency, RequestError, placeholder_actor};
 use bytes::Bytes;
 use dynamo::object::{Object, Value};
-use dynamo::ring::DATA_LEVEL_MARKED_OVERWRITES;
 
 /// Larger sets of siblings are sent in several parts, starting with the newest values.
 const PART_BYTES_MAX: usize = 16 << 20;
@@ -32,8 +31,7 @@ impl Coordinator {
         let context = replaced.context();
         let earliest = replica.timestamper.earliest_timestamp(key, now).unwrap_or(now);
         let mut timestamp = earliest.max(replaced.max_timestamp().unwrap_or_default());
-        let is_overwrite =
-            values.len() == 1 && quorum.installed()?.view.ring().level >= DATA_LEVEL_MARKED_OVERWRITES;
+        let is_overwrite = values.len() == 1;
         let mut parts: Vec<Object> = Vec::new();
         for value in values {
             timestamp = timestamp.next();

@@ -71,7 +71,7 @@ fn describe(operation: &Operation) -> Description {
             (Prompt, Write, bytes)
         }
         Op::Hint(hint) => (Prompt, Write, hint.object.len() + 16),
-        Op::Coordinate(write) => (Waits, Other, length(&write.value) + length(&write.change) + 64),
+        Op::Coordinate(write) => (Waits, Other, length(&write.value) + 64),
         Op::Read(read) => {
             let item_bytes: usize = read.items.iter().map(|item| item.key.len() + 32).sum();
             (Prompt, Other, read.command.len() + item_bytes)

@@ -21,7 +21,7 @@ use annulus_store::database::Database;
 use bytes::Bytes;
 use dynamo::hlc::{Clock, Hlc};
 use dynamo::preference::MemberIndex;
-use dynamo::ring::{DATA_LEVEL_4, Member};
+use dynamo::ring::Member;
 use dynamo::transaction::{AcceptQuorum, ReplicaLists};
 use futures::stream::{FuturesUnordered, StreamExt};
 use std::collections::{BTreeMap, BTreeSet};
@@ -104,7 +104,7 @@ impl Drop for AnnouncedFlush {
 
 impl QuorumClient {
     /// Hides the contents of `database`, or of all databases if it is `None`. Returns `false` if keys may remain. That happens if
-    /// the ring's data level is below 4, or if a node's clock is or was far ahead.
+    /// a node's clock is or was far ahead.
     pub async fn flush_cluster(self: &Arc<Self>, database: Option<Database>) -> Result<bool, RequestError> {
         let databases = Database::flushed_by(database).collect();
         let Some(flush) = self.announce_flush(databases, /* transaction_time */ None).await? else {
@@ -121,9 +121,7 @@ impl QuorumClient {
         databases: BTreeSet<Database>,
         transaction_time: Option<Duration>,
     ) -> Result<Option<AnnouncedFlush>, RequestError> {
-        if self.installed()?.view.ring().level < DATA_LEVEL_4 {
-            return Ok(None);
-        }
+        self.installed()?;
         let announcement = AnnounceFlush {
             id: rand::random(),
             database: databases.first().filter(|_| databases.len() == 1).map(|only| only.number().into()),

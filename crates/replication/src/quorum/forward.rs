@@ -4,7 +4,7 @@
 
 use super::QuorumClient;
 use super::attempt::{AttemptError, forward_timeout, reply_not_stored};
-use super::timestamps::{TimestampFields, Timestamps};
+use super::timestamps::{Timestamps, mode_to_fields};
 use crate::peers::{Peer, PeerError, PeerResult};
 use crate::ring_state::InstalledRing;
 use annulus_proto::v1::{Coordinate, Coordinated, Failure, Transact, failure, reply, request::Operation};
@@ -13,7 +13,6 @@ use bytes::Bytes;
 use dynamo::hlc::Hlc;
 use dynamo::object::Change;
 use dynamo::preference::MemberIndex;
-use dynamo::ring::DATA_LEVEL_EXACT_DELETE;
 use dynamo::timestamping::TimestampMode;
 use dynamo::token::slot;
 use smallvec::SmallVec;
@@ -49,16 +48,14 @@ impl QuorumClient {
         let time_limit = if repeatable.is_some() { forward_timeout(limits) } else { timeout };
         // A deletion may be waiting for a long transaction. A second copy of it would find the key missing, and return the wrong count.
         // So only the failure of the member, or the caller's timeout, ends the wait.
-        let is_counted = || {
-            repeatable.is_some() && installed.view.ring().level >= DATA_LEVEL_EXACT_DELETE && is_deletion(request)
-        };
+        let is_counted = || repeatable.is_some() && is_deletion(request);
         let mut last_error = None;
         let mut may_have_executed = false;
         for (member, peer) in self.recipients(members) {
             let sent = {
                 let mut request = request.clone();
                 if let Some(timestamps) = repeatable {
-                    set_timestamp_mode(&mut request, timestamps.start_attempt(&self.replica, limits));
+                    set_timestamp_mode(&mut request, timestamps.start_attempt(&self.replica));
                 }
                 peer.start_request(key.clone(), placement_epoch, request)
             };
@@ -169,11 +166,10 @@ fn uncertain_error(response: PeerResult, peer: &Peer) -> AttemptError {
 
 /// Sets the fields that tell the receiver which timestamp it may give a write (`Coordinate`) or a transaction (`Transact`).
 fn set_timestamp_mode(request: &mut Operation, timestamp_mode: TimestampMode) {
-    if let Operation::Coordinate(Coordinate { after, until, timestamp, is_final, .. })
-    | Operation::Transact(Transact { after, until, timestamp, is_final, .. }) = request
+    if let Operation::Coordinate(Coordinate { timestamp, is_final, .. })
+    | Operation::Transact(Transact { timestamp, is_final, .. }) = request
     {
-        TimestampFields { after: *after, until: *until, timestamp: *timestamp, is_final: *is_final } =
-            timestamp_mode.into();
+        (*timestamp, *is_final) = mode_to_fields(timestamp_mode);
     }
 }
 
@@ -239,6 +235,13 @@ pub(crate) fn decode_required_acks(required_acks: u32) -> Option<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn reply_that_was_not_stored_is_not_recognized_by_its_text() {
+        let sent = reply_not_stored_failure();
+        assert!(!to_failure(&RequestError::Uncertain(sent.message.clone())).reply_not_stored());
+        assert!(Failure { message: String::new(), ..sent }.reply_not_stored());
+    }
 
     /// These errors promise the client that nothing was written. They must not turn into the catch-all `Storage`, which makes no
     /// such promise.

@@ -2,16 +2,12 @@
 //!
 //! Each attempt has a [`TimestampMode`], whose rules are in `dynamo::timestamping`.
 
-mod legacy;
-
 use crate::replica::Replica;
 use crate::timing::{PROPOSAL_AGE_MAX_MS, SKEW_TOLERANCE_MS};
 use annulus_store::RequestError;
-use annulus_store::config::Limits;
-use dynamo::hlc::{Hlc, Span};
+use dynamo::hlc::Hlc;
 use dynamo::object::Payload;
 use dynamo::timestamping::TimestampMode;
-use legacy::Spans;
 use parking_lot::Mutex;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -37,17 +33,8 @@ pub(crate) struct SharedTimestamp {
 }
 
 #[derive(Debug)]
-enum State {
-    /// From data level 5: an attempt whose outcome is unknown is retried with the same timestamp.
-    Single(Single),
-    /// Below data level 5, and for writes that were forwarded with a span: each attempt uses a later span than the previous one.
-    Spans(Spans),
-}
-
-/// A write that has a single timestamp.
-#[derive(Debug)]
-struct Single {
-    /// The mode is `Within` until this node chooses the timestamp. The node does so at the latest when it forwards the write or
+struct State {
+    /// The mode is `Local` until this node chooses the timestamp. The node does so at the latest when it forwards the write or
     /// runs the write as a transaction.
     mode: TimestampMode,
     /// A lower bound on the time at which the timestamp was chosen, so that the timestamp's age is never underestimated.
@@ -62,71 +49,55 @@ struct Single {
 
 impl Timestamps {
     /// Creates the state for a client's write. `shared` is set if the write is one of several in a command that share a timestamp.
-    pub(crate) fn new(replica: &Replica, payload: &Payload, shared: Option<SharedTimestamp>) -> Self {
-        if !replica.timestamper.uses_single_timestamp() {
-            // The default mode is `Within` an unbounded span, so this selects `State::Spans`.
-            return Self::received(TimestampMode::default());
-        }
+    pub(crate) fn new(payload: &Payload, shared: Option<SharedTimestamp>) -> Self {
         let proposals_left = if *payload == Payload::Tombstone { DELETION_PROPOSALS_MAX } else { 1 };
-        Self(Mutex::new(State::Single(match shared {
-            Some(shared) => Single {
+        Self(Mutex::new(match shared {
+            Some(shared) => State {
                 chosen_at: shared.chosen_at,
-                ..Single::new(TimestampMode::Final(shared.timestamp), NO_PROPOSALS)
+                ..State::new(TimestampMode::Final(shared.timestamp), NO_PROPOSALS)
             },
-            None => Single::new(TimestampMode::default(), proposals_left),
-        })))
+            None => State::new(TimestampMode::Local, proposals_left),
+        }))
     }
 
     /// Creates the state for a write that another node has forwarded. Only that node may change its timestamp.
     pub(crate) fn received(mode: TimestampMode) -> Self {
-        Self(Mutex::new(match mode {
-            TimestampMode::Within(span) => State::Spans(Spans::new(span)),
-            mode => State::Single(Single::new(mode, NO_PROPOSALS)),
-        }))
+        Self(Mutex::new(State::new(mode, NO_PROPOSALS)))
     }
 
     /// Returns the timestamp constraints for a local attempt.
     pub(crate) fn local_mode(&self) -> TimestampMode {
-        match &*self.0.lock() {
-            State::Single(single) => single.effective_mode(),
-            State::Spans(spans) => TimestampMode::Within(spans.remaining()),
-        }
+        self.0.lock().effective_mode()
     }
 
     /// Returns the timestamp constraints for an attempt whose outcome may remain unknown. The attempt counts as in flight until
     /// [`Timestamps::record_attempt_ended`] is called.
-    pub(crate) fn start_attempt(&self, replica: &Replica, limits: &Limits) -> TimestampMode {
-        match &mut *self.0.lock() {
-            State::Single(single) => {
-                if single.mode.timestamp().is_none() {
-                    let no_lower_bound = Hlc::default();
-                    single.mode = TimestampMode::Proposed(replica.clock.write_timestamp(no_lower_bound));
-                }
-                let mode = single.effective_mode();
-                // If the previous attempt is still in flight, its outcome stays unknown.
-                single.may_be_applied |= std::mem::replace(&mut single.is_in_flight, true);
-                mode
-            }
-            State::Spans(spans) => TimestampMode::Within(spans.start_attempt(replica, limits)),
+    pub(crate) fn start_attempt(&self, replica: &Replica) -> TimestampMode {
+        let state = &mut *self.0.lock();
+        if state.mode == TimestampMode::Local {
+            let no_lower_bound = Hlc::default();
+            state.mode = TimestampMode::Proposed(replica.clock.write_timestamp(no_lower_bound));
         }
+        let mode = state.effective_mode();
+        // If the previous attempt is still in flight, its outcome stays unknown.
+        state.may_be_applied |= std::mem::replace(&mut state.is_in_flight, true);
+        mode
     }
 
     /// Records that the in-flight attempt has ended, and will not be executed later.
     pub(crate) fn record_attempt_ended(&self) {
-        match &mut *self.0.lock() {
-            State::Single(single) => single.is_in_flight = false,
-            State::Spans(spans) => spans.record_attempt_ended(),
-        }
+        self.0.lock().is_in_flight = false;
     }
 
-    /// Whether the write may have taken effect with its single timestamp, which therefore must not change.
+    /// Whether the write may have taken effect with its timestamp, which therefore must not change.
     pub(crate) fn may_be_applied(&self) -> bool {
-        matches!(&*self.0.lock(), State::Single(single) if single.may_be_applied || single.is_in_flight)
+        let state = self.0.lock();
+        state.may_be_applied || state.is_in_flight
     }
 
-    /// Returns the age of the write's single timestamp.
+    /// Returns the age of the write's timestamp.
     pub(crate) fn age(&self) -> Duration {
-        if let State::Single(single) = &*self.0.lock() { single.chosen_at.elapsed() } else { Duration::ZERO }
+        self.0.lock().chosen_at.elapsed()
     }
 
     /// Checks a successful attempt against the clock of the node that responded.
@@ -136,7 +107,7 @@ impl Timestamps {
     /// `peer_clock`. No replica is known to have checked that timestamp, so it may be too early. This write may then have been
     /// wrongly superseded by an older write: one that was already acknowledged when this write started.
     pub(crate) fn check_skew(&self, replica: &Replica, peer_clock: Hlc) -> Result<(), RequestError> {
-        if matches!(&*self.0.lock(), State::Single(single) if single.may_be_too_early(peer_clock)) {
+        if self.0.lock().may_be_too_early(peer_clock) {
             replica.clock.observe(peer_clock);
             return Err(outcome_unknown());
         }
@@ -151,27 +122,21 @@ impl Timestamps {
         if self.may_be_applied() {
             return Err(outcome_unknown());
         }
-        match &mut *self.0.lock() {
-            State::Single(single) => {
-                let timestamp = replica.clock.write_timestamp_near(latest);
-                // Replicas also reject a proposal that is older than `PROPOSAL_AGE_MAX_MS`. The cause, a delay or a slow clock,
-                // may affect the next proposals too, so the timestamp becomes final sooner.
-                let was_too_old =
-                    single.mode.timestamp().is_some_and(|old| old.plus_ms(PROPOSAL_AGE_MAX_MS) < latest);
-                let weight = if was_too_old { LATE_PROPOSAL_WEIGHT } else { 1 };
-                single.proposals_left = single.proposals_left.saturating_sub(weight);
-                single.chosen_at = Instant::now();
-                let is_final = single.proposals_left == 0;
-                single.mode =
-                    if is_final { TimestampMode::Final(timestamp) } else { TimestampMode::Proposed(timestamp) };
-            }
-            State::Spans(spans) => spans.record_rejection(latest),
-        }
+        let state = &mut *self.0.lock();
+        let timestamp = replica.clock.write_timestamp_near(latest);
+        // Replicas also reject a proposal that is older than `PROPOSAL_AGE_MAX_MS`. The cause, a delay or a slow clock,
+        // may affect the next proposals too, so the timestamp becomes final sooner.
+        let was_too_old = state.mode.timestamp().is_some_and(|old| old.plus_ms(PROPOSAL_AGE_MAX_MS) < latest);
+        let weight = if was_too_old { LATE_PROPOSAL_WEIGHT } else { 1 };
+        state.proposals_left = state.proposals_left.saturating_sub(weight);
+        state.chosen_at = Instant::now();
+        let is_final = state.proposals_left == 0;
+        state.mode = if is_final { TimestampMode::Final(timestamp) } else { TimestampMode::Proposed(timestamp) };
         Ok(())
     }
 }
 
-impl Single {
+impl State {
     fn new(mode: TimestampMode, proposals_left: u8) -> Self {
         Self { mode, chosen_at: Instant::now(), proposals_left, is_in_flight: false, may_be_applied: false }
     }
@@ -202,36 +167,18 @@ pub(crate) fn outcome_unknown() -> RequestError {
     RequestError::Unavailable { got: 0, need: 1, missing }
 }
 
-/// The fields that carry a [`TimestampMode`] in the peer requests `Coordinate` and `Transact`. Zero means unset. If `timestamp` is
-/// unset, the mode is `Within` the span from `after` to `until`.
-#[derive(Clone, Copy, Default)]
-pub(crate) struct TimestampFields {
-    pub(crate) after: u64,
-    pub(crate) until: u64,
-    pub(crate) timestamp: u64,
-    pub(crate) is_final: bool,
-}
-
-impl From<TimestampMode> for TimestampFields {
-    fn from(mode: TimestampMode) -> Self {
-        match mode {
-            TimestampMode::Within(Span { after, until }) => {
-                Self { after: after.0, until: until.unwrap_or_default().0, ..Self::default() }
-            }
-            TimestampMode::Proposed(Hlc(timestamp)) => Self { timestamp, ..Self::default() },
-            TimestampMode::Final(Hlc(timestamp)) => Self { timestamp, is_final: true, ..Self::default() },
-        }
+/// Returns the mode that the fields `timestamp` and `is_final` of a forwarded request carry. Zero means no timestamp.
+pub(crate) fn mode_from_fields(timestamp: u64, is_final: bool) -> TimestampMode {
+    match (timestamp, is_final) {
+        (0, _) => TimestampMode::Local,
+        (_, false) => TimestampMode::Proposed(Hlc(timestamp)),
+        (_, true) => TimestampMode::Final(Hlc(timestamp)),
     }
 }
 
-impl From<TimestampFields> for TimestampMode {
-    fn from(TimestampFields { after, until, timestamp, is_final }: TimestampFields) -> Self {
-        match (timestamp, is_final) {
-            (0, _) => Self::Within(Span { after: Hlc(after), until: (until > 0).then_some(Hlc(until)) }),
-            (_, false) => Self::Proposed(Hlc(timestamp)),
-            (_, true) => Self::Final(Hlc(timestamp)),
-        }
-    }
+/// The inverse of [`mode_from_fields`].
+pub(crate) fn mode_to_fields(mode: TimestampMode) -> (u64, bool) {
+    (mode.timestamp().unwrap_or_default().0, matches!(mode, TimestampMode::Final(_)))
 }
 
 #[cfg(test)]
@@ -241,11 +188,11 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_retried_timestamp_may_lag_a_peer_only_by_its_age() {
         let timestamp = Hlc::from_wall(1_000_000);
-        let first = Single::new(TimestampMode::Proposed(timestamp), 1);
+        let first = State::new(TimestampMode::Proposed(timestamp), 1);
         tokio::time::sleep(Duration::from_millis(750)).await;
         let limit = timestamp.plus_ms(750 + SKEW_TOLERANCE_MS);
         assert!(!first.may_be_too_early(limit.plus_ms(10)), "the replica checks a first attempt");
-        let retried = Single { may_be_applied: true, ..first };
+        let retried = State { may_be_applied: true, ..first };
         assert!(!retried.may_be_too_early(limit));
         assert!(retried.may_be_too_early(limit.plus_ms(10)));
     }

@@ -51,13 +51,15 @@ pub(super) fn restore(
     engine: &dyn Engine,
     log: &SummaryLog,
     flush_times: &[u64],
+    obsolete_entries_max: usize,
 ) -> Result<Restored, EngineError> {
     mark_index_if_stale(engine)?;
     let Some(checkpoint) = Checkpoint::load(engine, END_OF_LOG)? else {
-        return first_checkpoint(engine, log, flush_times);
+        return first_checkpoint(engine, log, flush_times, obsolete_entries_max);
     };
     log.start(checkpoint.first_record);
     let Checkpoint { counters, leaves, cleared_until, .. } = checkpoint;
+    let counters = counters.with_obsolete_entries_max(obsolete_entries_max);
     Ok(Restored { counters, leaves, cleared_until: Some(cleared_until) })
 }
 
@@ -75,9 +77,14 @@ fn mark_index_if_stale(engine: &dyn Engine) -> Result<(), EngineError> {
 }
 
 /// Creates a checkpoint for a store that is new, or has no usable checkpoint.
-fn first_checkpoint(engine: &dyn Engine, log: &SummaryLog, flush_times: &[u64]) -> Result<Restored, EngineError> {
+fn first_checkpoint(
+    engine: &dyn Engine,
+    log: &SummaryLog,
+    flush_times: &[u64],
+    obsolete_entries_max: usize,
+) -> Result<Restored, EngineError> {
     let folded = record_keys_from(engine, 0)?;
-    let (counters, leaves) = recount::count_all(engine, flush_times)?;
+    let (counters, leaves) = recount::count_all(engine, flush_times, obsolete_entries_max)?;
     let first_record = folded.last().and_then(|key| SummaryLog::number(key)).unwrap_or(0) + 1;
     let checkpoint = Checkpoint { counters, leaves, first_record, cleared_until: Vec::new(), folded };
     if engine.disk().is_ok_and(|disk| disk.bytes_free >= FREE_BYTES_MIN) {

@@ -32,7 +32,7 @@ impl LocalWrite<'_> {
     /// Assigns a dot, discards the values that the write replaces, and queues the result. The [`Submitted`] resolves when the local
     /// copy is durable.
     ///
-    /// `mode` says how the write gets its timestamp. With `Within`, this node assigns one. A `Proposed` timestamp is rejected if the key
+    /// `mode` says how the write gets its timestamp. With `Local`, this node assigns one. A `Proposed` timestamp is rejected if the key
     /// has a later value. A write with a `Final` timestamp is instead *superseded* by a later value: the object is stored again
     /// unchanged, because a quorum must have that later value before the write is acknowledged.
     ///

@@ -80,7 +80,6 @@ use data::Foundation;
 use dynamo::anti_entropy::leaf;
 use dynamo::hlc::Hlc;
 use dynamo::object::Object;
-use dynamo::ring::DATA_LEVEL_CLAIMS;
 use dynamo::token::{SLOTS, Token, slot_tokens};
 use flush::stored_flush_times;
 use std::sync::Arc;
@@ -132,8 +131,6 @@ pub struct ReplicaParts {
     pub overlays: Overlays,
     /// The installed ring.
     pub ring: Arc<RingState>,
-    /// The allocator for new actor IDs.
-    pub actor_ids: ActorIds,
     /// The system clock.
     pub wall: SystemClock,
 }
@@ -171,14 +168,18 @@ impl Replica {
     /// # Errors
     /// Fails if the engine cannot be read.
     pub fn open(parts: ReplicaParts, limits: &Limits) -> Result<Self, EngineError> {
-        let ReplicaParts { engine, committer, overlays, ring, actor_ids, wall } = parts;
+        let ReplicaParts { engine, committer, overlays, ring, wall } = parts;
         let reader = Reader::new(engine.clone(), limits.object_cache_bytes_max)?;
         let table = |overlay| Table::new(reader.clone(), committer.clone(), overlay);
         let hints = Hints::open(table(overlays.hints), limits)?;
         let flush_times = stored_flush_times(engine.as_ref())?;
         let now = Hlc::from_wall(millis(wall()));
-        let Restored { counters, leaves, cleared_until } =
-            checkpoint::restore(engine.as_ref(), committer.summary_log(), &flush_times)?;
+        let Restored { counters, leaves, cleared_until } = checkpoint::restore(
+            engine.as_ref(),
+            committer.summary_log(),
+            &flush_times,
+            limits.obsolete_entries_max,
+        )?;
         overlays.index.load(engine.as_ref())?;
         let summary = Summary { counters: Arc::new(counters), leaves: Arc::new(leaves), index: overlays.index };
         let lifetimes = Lifetimes::of(limits);
@@ -193,13 +194,12 @@ impl Replica {
             committer.clone(),
         ));
         flushes.resume(cleared_until.as_deref(), now);
-        let timestamper =
-            Arc::new(Timestamper::new(limits, lifetimes.write, ring.clone(), clock.clone(), flushes.clone()));
+        let timestamper = Arc::new(Timestamper::new(limits, lifetimes.write, clock.clone(), flushes.clone()));
+        let actor_ids = ActorIds::open(engine.clone(), clock.now_ms())?;
         let foundation =
             Foundation { ring, clock, observers, summary, pauses: Arc::default(), flushes, timestamper };
         let data = Arc::new(ObjectStore::new(table(overlays.data), actor_ids, limits, &foundation));
         let acceptor = Acceptor::open(table(overlays.slots), limits, &foundation, data.clone())?;
-        data.apply_data_level()?;
         committer.key_log().load(engine.as_ref())?;
         let Foundation { ring, clock, observers, summary, pauses, flushes, timestamper } = foundation;
         let replica = Self {
@@ -277,7 +277,7 @@ impl Replica {
         self.grace_period.enter()
     }
 
-    /// Whether a transaction has written or claimed a key, or may be about to. Always `false` below [`DATA_LEVEL_CLAIMS`].
+    /// Whether a transaction has written or claimed a key, or may be about to.
     #[must_use]
     pub(crate) fn is_claimed(&self, token: Token, key: &[u8]) -> bool {
         let is_stored = || {
@@ -288,8 +288,7 @@ impl Replica {
                 .is_some_and(|object| object.is_transactional())
         };
         // A batch moves from the record to the data, so check them in that order.
-        self.ring.data_level() >= DATA_LEVEL_CLAIMS
-            && (self.acceptor.is_written_by_undecided(token, key) || is_stored())
+        self.acceptor.is_written_by_undecided(token, key) || is_stored()
     }
 
     /// Returns the key's highest timestamp if it may have been ahead of the wall clock when it arrived. A write that started after that
@@ -304,16 +303,10 @@ impl Replica {
         object.max_timestamp().filter(|&newest| was_ahead(newest))
     }
 
-    /// Called by [`RingState::install`] for a new ring. Applies the ring's data level, and blocks until every change that was
+    /// Called by [`RingState::install`] for a new ring. Blocks until every change that was
     /// admitted under the previous ring is in the commit queue.
     pub fn fence_writers(&self) {
         self.configure_key_log();
-        match self.data.apply_data_level() {
-            // Pruning has just been enabled. Scan all objects, because those that are not written again may need pruning too.
-            Ok(true) => self.summary.counters.schedule_full_scan(),
-            Ok(false) => {}
-            Err(error) => tracing::warn!(%error, "cannot reserve monotonic actor identifiers"),
-        }
         self.acceptor.wait_for_writers();
     }
 

@@ -11,14 +11,12 @@ use crate::invariant::Invariant;
 use crate::replica::error::ReplicaError;
 use crate::replica::flush::Flushes;
 use crate::replica::time::{NodeClock, millis};
-use crate::ring_state::RingState;
 use crate::timing::{PROPOSAL_AGE_MAX_MS, SKEW_TOLERANCE_MS};
 use annulus_store::ObjectBounds;
 use annulus_store::config::Limits;
 use annulus_store::database::Database;
 use dynamo::hlc::{Clock, Hlc};
 use dynamo::object::{Actor, Change, Object, Outcome, WriteContext};
-use dynamo::ring::DATA_LEVEL_SINGLE_TIMESTAMP;
 use dynamo::timestamping::{StoredTimestamps, TimestampMode, Verdict};
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,7 +29,6 @@ pub struct Timestamper {
     write_lifetime_ms: u64,
     /// The size limits of an object.
     bounds: ObjectBounds,
-    ring: Arc<RingState>,
     clock: Arc<NodeClock>,
     flushes: Arc<Flushes>,
 }
@@ -40,17 +37,10 @@ impl Timestamper {
     pub(super) fn new(
         limits: &Limits,
         write_lifetime: Duration,
-        ring: Arc<RingState>,
         clock: Arc<NodeClock>,
         flushes: Arc<Flushes>,
     ) -> Self {
-        Self { write_lifetime_ms: millis(write_lifetime), bounds: ObjectBounds::of(limits), ring, clock, flushes }
-    }
-
-    /// Returns whether a plain write keeps one timestamp across retries. If so, transactions are also backdated.
-    #[must_use]
-    pub(crate) fn uses_single_timestamp(&self) -> bool {
-        self.ring.data_level() >= DATA_LEVEL_SINGLE_TIMESTAMP
+        Self { write_lifetime_ms: millis(write_lifetime), bounds: ObjectBounds::of(limits), clock, flushes }
     }
 
     /// Returns how long after its timestamp a replica may still coordinate a plain write.
@@ -60,13 +50,13 @@ impl Timestamper {
     }
 
     /// Returns the earliest timestamp to which a transaction's result may be backdated, or `None` if the result is not backdated.
-    /// There is no backdating below data level 5, nor for internal keys, where no plain write races with a transaction.
+    /// There is no backdating for internal keys, where no plain write races with a transaction.
     ///
     /// `started` is the transaction's start time, and must be taken before its first read. A `FLUSHDB` hides all values with earlier
     /// timestamps. This way, a flush that hides the values that were read also hides the result, even if this node stalls in between.
     #[must_use]
     pub(crate) fn earliest_timestamp(&self, key: &[u8], started: Hlc) -> Option<Hlc> {
-        let is_backdated = self.uses_single_timestamp() && Database::of_key(key).is_client_database();
+        let is_backdated = Database::of_key(key).is_client_database();
         is_backdated.then(|| started.minus_ms(self.write_lifetime_ms).max(self.flushes.time_of(key).next()))
     }
 
@@ -74,8 +64,7 @@ impl Timestamper {
     /// backdated as far as possible, which is the usual case.
     #[must_use]
     pub fn modified_at(&self, object: &Object) -> Option<Hlc> {
-        let is_backdated = object.is_transactional() && self.uses_single_timestamp();
-        Some(object.max_timestamp()?.plus_ms(if is_backdated { self.write_lifetime_ms } else { 0 }))
+        Some(object.max_timestamp()?.plus_ms(if object.is_transactional() { self.write_lifetime_ms } else { 0 }))
     }
 
     /// Returns the timestamp for a plain write that this node coordinates, or `None` if the write is superseded.
@@ -93,8 +82,7 @@ impl Timestamper {
         if !matches!(mode, TimestampMode::Final(_)) {
             stored.newest = stored.newest.max(undecided.unwrap_or_default());
         }
-        // In the default mode, the sender leaves the choice of the timestamp to this replica.
-        let assigned = if mode == TimestampMode::default() {
+        let assigned = if mode == TimestampMode::Local {
             Some(self.clock.write_timestamp(stored.newest))
         } else {
             let wall_ms = self.clock.now_ms();
@@ -120,7 +108,7 @@ impl Timestamper {
         newest: Option<Hlc>,
     ) -> WriteContext {
         let timestamp = clock.next_after(STOPPED_WALL_MS, newest.unwrap_or_default());
-        WriteContext { actor, timestamp, now_ms: self.clock.now_ms(), level: self.ring.data_level() }
+        WriteContext { actor, timestamp, now_ms: self.clock.now_ms() }
     }
 
     /// Computes the result of a change in a transaction, using a [stopped clock](NodeClock::stopped), without storing it.
@@ -151,8 +139,7 @@ impl Timestamper {
         // plain write that runs as a transaction may bring an old timestamp, so take a new one from the clock.
         let timestamp =
             if mode.timestamp().is_some() { clock.next_after(STOPPED_WALL_MS, assigned) } else { assigned };
-        let (object, outcome) =
-            before.change(change, WriteContext { actor, timestamp, now_ms, level: self.ring.data_level() });
+        let (object, outcome) = before.change(change, WriteContext { actor, timestamp, now_ms });
         // Backdate such a plain write to its own timestamp.
         let earliest = mode.timestamp().map(|_| assigned).or(earliest);
         let object = object.map(|object| match earliest {

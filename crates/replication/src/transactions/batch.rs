@@ -26,7 +26,6 @@ use crate::storage::Work;
 use annulus_proto::v1::attempt::Outcome;
 use annulus_store::{OTHER_SLOTS_MAX, Objects, ProgramOutcome, RequestError, Snapshot, is_commit_record};
 use bytes::Bytes;
-use dynamo::hlc::Hlc;
 use dynamo::object::{Actor, Change, Object};
 use dynamo::timestamping::TimestampMode;
 use dynamo::token::slot;
@@ -66,9 +65,8 @@ pub(super) struct Batch {
 /// The writes that a batch has proposed.
 pub(super) struct PendingProposal {
     ballot: BallotNumber,
-    /// For each written key, in ascending order, the *progress* of the ballot's actor after the write. Progress is a pair (counter, timestamp) that
-    /// increases with each of the actor's writes to the key.
-    written: SmallVec<(Bytes, (u64, Hlc)), 1>,
+    /// For each written key, in ascending order, the counter of the ballot's actor after the write.
+    written: SmallVec<(Bytes, u64), 1>,
     /// The replies to send once the proposal is decided.
     replies: Vec<Reply>,
     /// Whether the client asked for acknowledgements from more replicas than a Paxos decision requires.
@@ -182,7 +180,7 @@ impl Transactions {
         // An announced flush blocks reads of the other keys, and the commit record suffices to find the outcome.
         let is_evidence = |key: &Bytes| batch.flush.is_none() || condition.is_none() || is_commit_record(key);
         let written = home_writes.iter().filter(|(key, _)| is_evidence(key));
-        let written = written.map(|(key, object)| (key.clone(), object.progress_of(ballot.actor))).collect();
+        let written = written.map(|(key, object)| (key.clone(), object.counter_of(ballot.actor))).collect();
         let required_acks = leader.acks_above_quorum(required_acks);
         batch.proposed =
             Some(PendingProposal { ballot, written, replies, needs_more_than_quorum: required_acks.is_some() });
@@ -460,7 +458,7 @@ impl PendingProposal {
     fn is_included_in(&self, objects: &[(Bytes, Object)]) -> bool {
         let includes = |(key, object): &(Bytes, Object)| {
             let index = self.written.binary_search_by_key(&key, |(written, _)| written).ok();
-            index.is_none_or(|index| object.progress_of(self.ballot.actor) >= self.written[index].1)
+            index.is_none_or(|index| object.counter_of(self.ballot.actor) >= self.written[index].1)
         };
         !self.written.is_empty() && objects.iter().all(includes)
     }

@@ -178,7 +178,7 @@ mod tests {
     use super::*;
     use crate::replica::{Overlay, Overlays, ReplicaParts};
     use crate::ring_state::RingState;
-    use crate::storage::{ActorIds, Committer, Engine, Keyspace, MemoryEngine};
+    use crate::storage::{Committer, Engine, Keyspace, MemoryEngine};
     use annulus_store::config::Limits;
     use std::time::Duration;
     use uuid::Uuid;
@@ -188,11 +188,10 @@ mod tests {
         let (engine, limits): (Arc<dyn Engine>, _) = (Arc::new(MemoryEngine::new()), Limits::default());
         let committer = Committer::inline(engine.clone(), &limits, Duration::ZERO, |_, _| {});
         let ring = RingState::open(Uuid::nil(), Uuid::nil(), engine.as_ref(), committer.clone(), None);
-        let (cache_bytes, random) = (0, 1);
+        let cache_bytes = 0;
         let [data, hints, slots] =
             [Keyspace::Data, Keyspace::Hints, Keyspace::Slots].map(|space| Overlay::new(space, cache_bytes));
         let parts = ReplicaParts {
-            actor_ids: ActorIds::open(engine.clone(), random).unwrap(),
             engine,
             committer,
             overlays: Overlays { data, hints, slots, index: Arc::default() },

@@ -2,9 +2,6 @@
 //!
 //! `reply::Result` is the protobuf body of a reply. A handler's `Err` is a reply too: it lets the handler return early with `?`.
 
-// Handles requests from nodes of version 0.2.0.
-mod legacy;
-
 use super::exactly_once::{Delivery, id_from_message};
 use super::undecided::RECOVERY_CONCURRENCY;
 use super::{Body, Transaction, Transactions};
@@ -13,7 +10,7 @@ use crate::quorum::attempt::AttemptError;
 use crate::quorum::forward::{decode_required_acks, to_failure};
 use crate::quorum::preference_list;
 use crate::quorum::replies::reply_when_durable;
-use crate::quorum::timestamps::TimestampFields;
+use crate::quorum::timestamps::mode_from_fields;
 use crate::ring_state::InstalledRing;
 use annulus_proto::uuid_from;
 use annulus_proto::v1::{
@@ -140,18 +137,7 @@ impl Transactions {
         caller: Caller,
         cancel: Option<CancellationToken>,
     ) -> Result<reply::Result, reply::Result> {
-        let Transact {
-            keys,
-            program,
-            change,
-            required_acks,
-            after,
-            until,
-            queue_position,
-            timestamp,
-            is_final,
-            ..
-        } = message;
+        let Transact { keys, program, change, required_acks, queue_position, timestamp, is_final, .. } = message;
         self.acknowledge(installed, message.acknowledged, message.may_relay);
         let is_replica_of =
             |key: &Bytes| installed.me.is_some_and(|me| preference_list(installed, slot(key)).contains(&me));
@@ -166,7 +152,7 @@ impl Transactions {
         let queue_position = queue_position.and_then(|Wait { since_ms, node, number, .. }| {
             Some((since_ms, (uuid_from("node", &node).ok()?, number)))
         });
-        let timestamp_mode = TimestampFields { after, until, timestamp, is_final }.into();
+        let timestamp_mode = mode_from_fields(timestamp, is_final);
         let id = message.id.map(id_from_message);
         let deadline = caller.local_deadline(message.deadline_us);
         let transaction = Transaction {

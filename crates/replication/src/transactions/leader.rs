@@ -22,7 +22,6 @@ use crate::storage::RollbackMark;
 use annulus_proto::v1::request::Operation;
 use bytes::Bytes;
 use dynamo::object::{Actor, Object};
-use dynamo::ring::DATA_LEVEL_1;
 use dynamo::transaction::{
     BallotNumber, BatchId, CommitCondition, Fencing, Item, Items, Message, NewBatch, Proposer, Receipts, Step,
     TransactionId,
@@ -247,20 +246,15 @@ impl<'a> Leader<'a> {
         self.ballot().actor
     }
 
-    /// Whether a batch may be computed from this node's copies of its keys, without a quorum read. This is not allowed at data
-    /// level 1, where the ring may have nodes of version 0.2.0, which do not support this optimization.
+    /// Whether a batch may be computed from this node's copies of its keys, without a quorum read.
     pub(super) fn may_use_local_copies(&self) -> bool {
-        let is_supported = self.placement.installed.view.ring().level > DATA_LEVEL_1;
         let lists = self.proposer.lists();
         let peers = &self.transactions.quorum.peers;
         let is_recent = |peer: Arc<Peer>| peer.is_up() && peer.health().was_heard_within(LAST_CONTACT_MAX);
         let (read_list, _) = &lists.reading;
         let mut other_replicas = read_list.iter().filter_map(|&member| peers.by_index(member));
         // Such a batch is decided only once this node has stored it.
-        is_supported
-            && peers.diagnosis().unfit.is_none()
-            && lists.allows_local_copies()
-            && other_replicas.any(is_recent)
+        peers.diagnosis().unfit.is_none() && lists.allows_local_copies() && other_replicas.any(is_recent)
     }
 
     /// Returns the required number of acknowledgements if it exceeds the quorum that every batch needs anyway.

@@ -60,7 +60,6 @@ use annulus_store::{
 use bytes::Bytes;
 use dynamo::object::{Change, Outcome};
 use dynamo::preference::MemberIndex;
-use dynamo::ring::DATA_LEVEL_RECEIPTS;
 use dynamo::timestamping::TimestampMode;
 use dynamo::token::{SLOTS, slot};
 use exactly_once::Delivery;
@@ -302,7 +301,7 @@ impl Transactions {
         if installed.me == Some(leader) {
             let mut transaction = transaction.clone();
             if let Some(timestamps) = repeatable {
-                transaction.timestamp_mode = timestamps.start_attempt(&self.quorum.replica, &self.quorum.limits);
+                transaction.timestamp_mode = timestamps.start_attempt(&self.quorum.replica);
             }
             let outcome = self.transact_locally(keys.to_vec(), transaction).await;
             if !matches!(outcome, Err(AttemptError::Request(RequestError::Uncertain(_)))) {
@@ -311,7 +310,7 @@ impl Transactions {
             }
             return outcome;
         }
-        if repeatable.is_none() && installed.view.ring().level >= DATA_LEVEL_RECEIPTS {
+        if repeatable.is_none() {
             let execute = |copy| self.transact_locally(keys.to_vec(), copy);
             return self.sender.forward_exactly_once(installed, leader, keys, transaction, execute).await;
         }

@@ -7,7 +7,7 @@ use super::request::Reply;
 use super::{Body, Statistics, Transaction, uncertain};
 use crate::quorum::QuorumClient;
 use crate::quorum::attempt::{AttemptError, reply_not_stored};
-use crate::quorum::timestamps::{TimestampFields, Timestamps};
+use crate::quorum::timestamps::{Timestamps, mode_to_fields};
 use crate::ring_state::InstalledRing;
 use crate::timing::longest_transaction;
 use annulus_proto::v1::{Transact, Wait, request::Operation};
@@ -213,15 +213,13 @@ impl Sender {
             number,
             ..Wait::default()
         });
-        let TimestampFields { after, until, timestamp, is_final } = transaction.timestamp_mode.into();
+        let (timestamp, is_final) = mode_to_fields(transaction.timestamp_mode);
         Operation::Transact(Transact {
             keys: keys.to_vec(),
             program,
             change,
             required_acks,
             queue_position,
-            after,
-            until,
             timestamp,
             is_final,
             deadline_us: transaction

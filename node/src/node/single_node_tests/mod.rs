@@ -177,13 +177,7 @@ impl TestNode {
 
     /// Installs a ring in which the other two nodes store all partitions.
     async fn move_partitions_away(&self) {
-        self.move_partitions_away_at(self.view.ring().level).await;
-    }
-
-    /// Installs a ring at data level `level` in which the other two nodes store all partitions.
-    async fn move_partitions_away_at(&self, level: u32) {
         let mut ring = self.view.ring().clone();
-        ring.level = level;
         ring.epoch += 1;
         for placement in &mut ring.partitions {
             placement.preference = vec![MemberIndex(1), MemberIndex(2)];

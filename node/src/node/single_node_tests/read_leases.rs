@@ -17,7 +17,7 @@ use annulus_proto::v1::{
 };
 use annulus_redis::store::{Causality, CommandStore, Consistency, KeyValue, Write};
 use annulus_replication::peers::StallMeter;
-use annulus_replication::storage::{ActorIds, Committer, Engine};
+use annulus_replication::storage::{Committer, Engine};
 use annulus_replication::timing::READ_LEASE_TERM;
 use bytes::Bytes;
 use dynamo::object::Payload;
@@ -43,8 +43,8 @@ type RequestLog = Arc<Mutex<Vec<Operation>>>;
 /// thread.
 async fn start_replica(responder: Responder) -> TestNode {
     let resources = |engine: Arc<dyn Engine>, limits: &Limits| {
-        let (random_seed, commit_time) = (1, Duration::from_millis(1));
-        let (overlays, actor_ids) = (overlays(limits), ActorIds::open(engine.clone(), random_seed).unwrap());
+        let commit_time = Duration::from_millis(1);
+        let overlays = overlays(limits);
         let callback = overlays.clone();
         let committer = Committer::inline(engine.clone(), limits, commit_time, move |changes, stored| {
             callback.committed(changes, stored.is_ok());
@@ -53,7 +53,6 @@ async fn start_replica(responder: Responder) -> TestNode {
             engine,
             committer,
             overlays,
-            actor_ids,
             wall: Arc::new(|| Duration::from_millis(super::NOW_MS)),
             stalls: StallMeter::default(),
             tls: None,

@@ -3,8 +3,7 @@
 //!
 //! Each test runs one real node, whose clock shows `NOW_MS`. Its peers are fakes: they reply through a `Responder`, or, in
 //! `with_gated_peers`, accept every request for which a permit is available. A `Coordinate` request forwards a write to a replica.
-//! Below data level 5, the replica chooses the timestamp (an `Hlc`, hybrid logical clock) within the request's *window*, from `after`
-//! to `until`. A replica's `future_timestamp` reports that the key has a timestamp that was ahead of the replica's clock.
+//! A replica's `future_timestamp` reports that the key has a timestamp that was ahead of the replica's clock.
 
 use super::in_flight::{Responder, with_gated_peers, with_responder};
 use super::{NOW_MS, TIMEOUT, ballot_number, with_value};
@@ -15,7 +14,6 @@ use annulus_redis::store::{Causality, CommandStore, Consistency, RequestError, W
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
 use dynamo::object::{Change, Context, Object, Payload};
-use dynamo::ring::DATA_LEVEL_SINGLE_TIMESTAMP;
 use parking_lot::Mutex;
 use std::sync::Arc;
 
@@ -24,7 +22,7 @@ const WRITTEN: Hlc = Hlc(7);
 
 /// Sends a write to a node that is not a replica of the key, so that the node forwards it. The first replica replies with an error
 /// that leaves the outcome unknown. Returns the write's result, and the requests that the replicas received.
-async fn forward_write(causality: Causality, data_level: u32) -> (Result<Written, RequestError>, Vec<Coordinate>) {
+async fn forward_write(causality: Causality) -> (Result<Written, RequestError>, Vec<Coordinate>) {
     let requests = Arc::new(Mutex::new(Vec::new()));
     let log = requests.clone();
     let responder: Responder = Arc::new(move |request: Request, _| {
@@ -38,7 +36,7 @@ async fn forward_write(causality: Causality, data_level: u32) -> (Result<Written
         Box::pin(async { response })
     });
     let node = with_responder(responder).await;
-    node.move_partitions_away_at(data_level).await;
+    node.move_partitions_away().await;
     let write = Write { payload: Payload::Bytes(Bytes::from_static(b"value")), expires_at_ms: None, causality };
     let written = node.dispatcher.put(Bytes::from_static(b"key"), write, Consistency::default());
     let written = tokio::time::timeout(TIMEOUT, written).await.unwrap();
@@ -48,7 +46,7 @@ async fn forward_write(causality: Causality, data_level: u32) -> (Result<Written
 
 #[tokio::test]
 async fn retry_on_the_next_node_has_the_same_timestamp() {
-    let (written, requests) = forward_write(Causality::Overwrite, DATA_LEVEL_SINGLE_TIMESTAMP).await;
+    let (written, requests) = forward_write(Causality::Overwrite).await;
     assert_eq!(written.unwrap().timestamp, WRITTEN);
     let [first, second] = requests.as_slice() else { panic!("{requests:?}") };
     // With `is_final`, a replica must not reject the timestamp, even if the key already has a value with a later timestamp.
@@ -56,37 +54,29 @@ async fn retry_on_the_next_node_has_the_same_timestamp() {
     assert!(second.timestamp == first.timestamp && second.is_final, "{second:?}");
 }
 
-#[tokio::test]
-async fn retry_at_earlier_data_levels_gets_a_later_timestamp() {
-    let (written, requests) = forward_write(Causality::Overwrite, DATA_LEVEL_SINGLE_TIMESTAMP - 1).await;
-    assert_eq!(written.unwrap().timestamp, WRITTEN);
-    let [first, second] = requests.as_slice() else { panic!("{requests:?}") };
-    assert!(first.after == 0 && first.until > Hlc::from_wall(NOW_MS).0, "{first:?}");
-    assert!(second.after == first.until && second.until > second.after, "{second:?}");
-}
-
 /// A write with a causal context replaces only the values that the context covers. A retry would therefore not replace the first
 /// attempt's value, and the key would have both as siblings.
 #[tokio::test]
 async fn write_with_a_context_is_not_retried() {
-    let (written, requests) =
-        forward_write(Causality::Context(Context::default()), DATA_LEVEL_SINGLE_TIMESTAMP).await;
+    let (written, requests) = forward_write(Causality::Context(Context::default())).await;
     assert!(matches!(written, Err(RequestError::Uncertain(_))), "{written:?}");
     assert_eq!(requests.len(), 1);
 }
 
-/// The retry's window starts where the first attempt's window ends. Otherwise the first attempt could execute late, and overwrite a
-/// write that was acknowledged after the retry.
+/// With a timestamp of its own, a replica that executes an attempt late would overwrite a write that was acknowledged after the retry.
 #[tokio::test]
-async fn retry_is_timestamped_after_the_window_of_the_earlier_attempt() {
+async fn forwarded_write_keeps_the_timestamp_of_its_sender() {
     let (node, response_permits) = with_gated_peers().await;
     response_permits.add_permits(10_000);
-    let [after, until] = [1000, 2000].map(|ahead_ms| Hlc::from_wall(NOW_MS + ahead_ms).0);
+    let timestamp = Hlc::from_wall(NOW_MS - 5).0;
     let (value, causality) = (Some(Bytes::from_static(b"9")), Some(coordinate::Causality::Overwrite(true)));
-    let message = Coordinate { value, causality, after, until, ..Coordinate::default() };
+    let message = Coordinate { value, causality, timestamp, is_final: true, ..Coordinate::default() };
     let written =
         tokio::time::timeout(TIMEOUT, node.request_for_key("other", Operation::Coordinate(message))).await;
-    assert!(matches!(&written, Ok(reply::Result::Coordinated(done)) if done.timestamp > after), "{written:?}");
+    assert!(
+        matches!(&written, Ok(reply::Result::Coordinated(done)) if done.timestamp == timestamp),
+        "{written:?}"
+    );
 }
 
 #[tokio::test]
@@ -95,28 +85,34 @@ async fn write_with_a_rejected_timestamp_is_not_applied() {
     response_permits.add_permits(10_000);
     // A key in a hash slot that this node leads.
     let key = node.led_key();
-    // Sends `SET key 9` with a window that ends at `until_ms`. A window that ends before `NOW_MS` must be rejected.
-    let set_to_9_until = |until_ms| {
+    // Sends `SET key 9` with a proposed timestamp. A timestamp that is too old must be rejected.
+    let set_to_9_at = |at_ms| {
         let message = Coordinate {
             value: Some(Bytes::from_static(b"9")),
             causality: Some(coordinate::Causality::Overwrite(true)),
-            until: Hlc::from_wall(until_ms).0,
+            timestamp: Hlc::from_wall(at_ms).0,
             ..Coordinate::default()
         };
         let pending = node.request_for_key(key, Operation::Coordinate(message));
         tokio::time::timeout(TIMEOUT, pending)
     };
     let increment = |by| node.dispatcher.change(key.into(), Change::Increment { by }, Consistency::default());
-    assert!(matches!(set_to_9_until(NOW_MS - 1).await, Ok(reply::Result::TimestampRejected(_))), "a plain write");
+    assert!(
+        matches!(set_to_9_at(NOW_MS - 60_000).await, Ok(reply::Result::TimestampRejected(_))),
+        "a plain write"
+    );
     // From now on, writes to the key are transactions on its hash slot.
     increment(1).await.unwrap();
-    assert!(matches!(set_to_9_until(NOW_MS - 1).await, Ok(reply::Result::TimestampRejected(_))), "a transaction");
+    assert!(
+        matches!(set_to_9_at(NOW_MS - 60_000).await, Ok(reply::Result::TimestampRejected(_))),
+        "a transaction"
+    );
     assert_eq!(increment(1).await.unwrap(), dynamo::object::Outcome::Number(2));
-    assert!(matches!(set_to_9_until(NOW_MS + 2000).await, Ok(reply::Result::Coordinated(_))), "in time");
+    assert!(matches!(set_to_9_at(NOW_MS + 1).await, Ok(reply::Result::Coordinated(_))), "in time");
     assert_eq!(increment(1).await.unwrap(), dynamo::object::Outcome::Number(10));
 }
 
-/// The fake replicas report that the key has a future timestamp, which this node has not seen. That can happen if a retried write
+/// The fake replicas report that the key has a future timestamp, which this node has not seen. That can happen if a fast clock
 /// advanced their logical clocks while this node was down. This node must repeat its write with a timestamp above the reported one.
 /// Otherwise the write would lose to the key's existing value.
 #[tokio::test]

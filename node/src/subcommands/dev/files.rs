@@ -40,9 +40,6 @@ pub struct Settings {
     /// Whether TLS is disabled.
     #[serde(skip)]
     pub insecure: bool,
-    /// The data level that is requested.
-    #[serde(skip)]
-    pub data_level: Option<u32>,
     /// The eviction policy, or `None` if keys are never evicted.
     #[serde(skip)]
     pub eviction: Option<dynamo::ring::EvictionOrder>,

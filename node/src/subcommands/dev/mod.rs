@@ -14,7 +14,7 @@ mod supervisor;
 
 use anyhow::{Context, bail};
 use clap::Subcommand;
-use dynamo::ring::{COPY_BYTES_PER_SECOND, DATA_LEVEL_1, DATA_LEVEL_MAX, EvictionOrder};
+use dynamo::ring::{COPY_BYTES_PER_SECOND, EvictionOrder};
 use files::{Directory, RequestedSize, Settings};
 use std::path::PathBuf;
 
@@ -83,9 +83,6 @@ struct Run {
     /// Number of partitions of a new ring. It must be a power of two.
     #[arg(long, default_value_t = 1024)]
     partitions: u32,
-    /// Data level to create the ring with or raise it to. It is never lowered. Default: the newest for a new ring.
-    #[arg(long, value_parser = clap::value_parser!(u32).range(i64::from(DATA_LEVEL_1)..=i64::from(DATA_LEVEL_MAX)))]
-    data_level: Option<u32>,
     /// Rate limit for copying data between nodes, in bytes per second. It applies to each node, in each direction.
     #[arg(long, default_value_t = COPY_BYTES_PER_SECOND)]
     max_bytes_per_second: u64,
@@ -105,12 +102,6 @@ struct Run {
     /// Load sample keys, read and write them continuously, and print some commands to try.
     #[arg(long, conflicts_with = "acl_file")]
     sample_load: bool,
-    /// Has no effect. Accepted for compatibility with earlier releases.
-    #[arg(long, hide = true)]
-    flush_allowed: bool,
-    /// Has no effect. Accepted for compatibility with earlier releases.
-    #[arg(long, hide = true)]
-    parallel_moves: Option<usize>,
 }
 
 /// Runs a ring, or executes a subcommand on a running one.
@@ -132,12 +123,6 @@ pub async fn run(arguments: Arguments) -> anyhow::Result<()> {
 
 /// Prepares the ring's directory and settings, and runs the supervisor.
 async fn supervise(run: Run) -> anyhow::Result<()> {
-    if run.flush_allowed {
-        tracing::warn!("--flush-allowed has no effect: FLUSHALL is controlled by user ACLs, see --acl-file");
-    }
-    if run.parallel_moves.is_some() {
-        tracing::warn!("--parallel-moves has no effect: --max-bytes-per-second limits how fast data moves");
-    }
     let Some(dir) = run.dir else { bail!("no data directory given; set --dir DIR") };
     if let Some(path) = &run.acl_file {
         annulus_redis::check_acl_file(path).with_context(|| format!("reading the ACL file {}", path.display()))?;
@@ -161,7 +146,6 @@ async fn supervise(run: Run) -> anyhow::Result<()> {
         copy_bytes_per_second: run.max_bytes_per_second,
         acl_file: run.acl_file.map(std::path::absolute).transpose()?,
         insecure: run.insecure,
-        data_level: run.data_level,
         key_log: run.key_log,
         eviction: run.eviction.and_then(|name| EvictionOrder::from_name(name.as_bytes())),
     };

@@ -11,6 +11,7 @@ use annulus_planner::{Action, Desired, Observed, Plan, Process, Processes};
 use annulus_proto::v1::NodeStatus;
 use anyhow::{Context, bail};
 use dynamo::moves;
+use dynamo::moves::Change;
 use dynamo::ring::{Eviction, Policy, Quorums, Ring, from_json};
 use dynamo::token::{HashKey, PartitionCount};
 use std::collections::BTreeMap;
@@ -218,6 +219,12 @@ impl Supervisor {
             Action::PublishRing { ring, change } if change.retargeted => {
                 let bytes_minimum = observed.partition_sizes(ring).bytes_left_min(ring);
                 self.baseline = RebalanceBaseline { target_epoch: ring.epoch, bytes_minimum };
+            }
+            Action::PublishRing { ring, change: Change { raised_from_level: Some(level), .. } } => {
+                eprintln!(
+                    "the data level is raised from {level} to {}; earlier versions may no longer open this directory",
+                    ring.level
+                );
             }
             Action::DeleteVolume { name, .. } => {
                 let ordinal = desired.ordinal(name).context("a directory without an ordinal")?;

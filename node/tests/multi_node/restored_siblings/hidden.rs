@@ -3,10 +3,10 @@
 //! lower data levels.
 
 use super::*;
+use crate::front_ends::old_formats;
 use annulus_redis::rdb::{self, File};
 use annulus_replication::storage::{Engine, Keyspace, Mutation};
 use dynamo::object::{Change, ExpiryCondition, Kind, WriteContext, packed};
-use dynamo::ring::{DATA_LEVEL_1, DATA_LEVEL_4, DATA_LEVEL_MAX};
 use proptest::strategy::ValueTree;
 use proptest::test_runner::TestRunner;
 
@@ -121,22 +121,19 @@ async fn flushed_hash_does_not_replace_a_later_put_in_a_backup() {
     }
 }
 
-/// At level 4, a backup has no cut.
 #[tokio::test(start_paused = true)]
 async fn backup_omits_the_keys_of_a_replica_that_has_missed_a_flush() {
-    for level in [DATA_LEVEL_MAX, DATA_LEVEL_4] {
-        let mut ring = new_ring(3, 1);
-        let policy = Policy::default();
-        ring.view = RingView::new(Ring { level, policy, ..ring.view.ring().clone() }).unwrap();
-        let source = Site::start(ring, 10).await;
-        execute(&source, &["SET # old"]).await;
-        sleep(SECOND).await;
-        source.ring.network.cut.send_replace(vec![[0, FAILED], [FAILED, 0], [1, FAILED], [FAILED, 1]]);
-        sleep(10 * SECOND).await;
-        execute(&source, &["FLUSHDB"]).await;
-        let (backup, _) = source.back_up().await;
-        assert_eq!(differences_in_export(&backup, &source.contents().await).await, [""; 0], "level {level}");
-    }
+    let mut ring = new_ring(3, 1);
+    let policy = Policy::default();
+    ring.view = RingView::new(Ring { policy, ..ring.view.ring().clone() }).unwrap();
+    let source = Site::start(ring, 10).await;
+    execute(&source, &["SET # old"]).await;
+    sleep(SECOND).await;
+    source.ring.network.cut.send_replace(vec![[0, FAILED], [FAILED, 0], [1, FAILED], [FAILED, 1]]);
+    sleep(10 * SECOND).await;
+    execute(&source, &["FLUSHDB"]).await;
+    let (backup, _) = source.back_up().await;
+    assert_eq!(differences_in_export(&backup, &source.contents().await).await, [""; 0]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -192,22 +189,31 @@ const CURRENT_ACTIONS: usize = 6;
 impl Step {
     fn apply(self, object: &Object, index: u8, at_ms: u64) -> Object {
         let actor = Actor { incarnation: u64::from(index * 3 % 5 + 1), birth: 1 };
-        let write = WriteContext { actor, timestamp: Hlc::from_wall(at_ms), now_ms: at_ms, level: DATA_LEVEL_1 };
+        let write = WriteContext { actor, timestamp: Hlc::from_wall(at_ms), now_ms: at_ms };
         let text = Bytes::from(index.to_string());
         let value = |payload: Payload, is_overwrite| {
             let expires_at_ms = self.expires_at_ms.filter(|_| payload != Payload::Tombstone);
             Value { timestamp: write.timestamp, expires_at_ms, payload, is_overwrite }
         };
         let change = |change| object.change(&change, write).0.unwrap_or_else(|| object.clone());
+        let kind = object.visible(at_ms).map(|visible| visible.kind);
         match self.action {
             Action::Put => object.put(actor, &Context::default(), value(Payload::Bytes(text), false)),
             Action::Delete => object.put(actor, &Context::default(), value(Payload::Tombstone, false)),
             Action::Set => object.overwrite(actor, value(Payload::Bytes(text), true)),
             Action::Del => object.overwrite(actor, value(Payload::Tombstone, true)),
             Action::Document => object.overwrite(actor, value(Payload::Bytes(packed(Kind::Json, &text)), true)),
-            Action::OldIncrement => change(Change::Increment { by: 10 }),
+            Action::OldIncrement if kind.is_none_or(|kind| kind == Kind::String) => {
+                object.merge(&old_formats::counter(actor, write.timestamp, 10))
+            }
             Action::OldAddMember => change(Change::AddMembers(vec![text])),
-            Action::OldSetField => change(Change::SetFields(vec![(text.clone(), text)])),
+            Action::OldSetField if kind.is_none_or(|kind| kind == Kind::Hash) => {
+                // A new hash replaces the tombstones and expired values that its writer has seen.
+                let replaced = if kind.is_none() { object.context() } else { Context::default() };
+                object.merge(&old_formats::hash(actor, write.timestamp, &text, &text).with_context(&replaced))
+            }
+            // The key has another type.
+            Action::OldIncrement | Action::OldSetField => object.clone(),
             Action::OldExpire => {
                 change(Change::Expire { at_ms: self.expires_at_ms, only: ExpiryCondition::Always, read: false })
             }

@@ -108,6 +108,8 @@ impl Control for ControlService {
         let mut status = self.with_node(|running| running.node.status(running.cluster_uid))?;
         if let Some(partitions) = self.nodes.lock().unwrap().partitions_per_epoch {
             status.synced.truncate(partitions);
+            // All moves start before a rate is measured. The low rate then makes each reported partition complete a wave.
+            status.synced_bytes_per_second = u64::from(!status.synced.is_empty());
         }
         Ok(Response::new(status))
     }

@@ -1,20 +1,24 @@
-//! Kills a node, or cuts its power, while it splits its store into shards or compacts the shards. Below data level 5, a node stores
-//! all keys in a single LSM tree. At level 5 it splits that tree into 16 smaller trees, the *shards*.
+//! Kills a node, or cuts its power, while it splits its store into shards or compacts the shards. Up to version 0.5.0, a node stored
+//! all keys in a single LSM tree. A node splits that tree into 16 smaller trees, the *shards*.
 //!
 //! The ring has a single node, so that no other replica can repair data that a crash has lost or resurrected.
 
 use super::{Report, Scenario, connection, sleep_seconds};
 use crate::cluster::{Cluster, Wrapper};
 use crate::load::Outcome;
+use annulus_engine::{Engine, FjallEngine, FjallOptions, Keyspace, Mutation, ScanRange};
 use annulus_tests::capacity::{Metrics, eventually, value};
 use anyhow::ensure;
-use dynamo::ring::{DATA_LEVEL_4, DATA_LEVEL_5};
+use bytes::Bytes;
+use std::path::Path;
 use std::time::Duration;
 
 const KEYS: u64 = 3000;
 /// Number of keys in each pipeline or `MGET`.
 const PIPELINE: usize = 50;
 const SHARDS: u64 = 16;
+/// The key under which the engine records how far the split has come.
+const SPLIT_BOUNDARY_KEY: &str = "shards";
 const METRICS_PORT: u16 = 9090;
 /// A scenario fails with fewer crashes than this, because the split or compaction ended too early to be tested.
 const CRASHES_MIN: u64 = 4;
@@ -149,16 +153,52 @@ fn wait_for_metric(cluster: &Cluster, name: &str, condition: impl Fn(u64) -> boo
     })
 }
 
+/// Returns all entries of a store that is not in use.
+fn read_store(directory: &Path) -> anyhow::Result<Vec<(Keyspace, Bytes, Bytes)>> {
+    let engine = FjallEngine::open(directory, &FjallOptions::default())?;
+    let mut entries = Vec::new();
+    for space in Keyspace::ALL {
+        let page = engine.scan(space, &ScanRange::everything(), usize::MAX, usize::MAX)?;
+        entries.extend(page.items.into_iter().map(|(key, value)| (space, key, value)));
+    }
+    Ok(entries)
+}
+
+/// Replaces a store with an unsharded one that has the same entries. It also has the objects of `earlier`, hidden by LSM tombstones.
+fn rewrite_unsharded(directory: &Path, earlier: Vec<(Keyspace, Bytes, Bytes)>) -> anyhow::Result<()> {
+    let mut current = read_store(directory)?;
+    current.retain(|(space, key, _)| *space != Keyspace::Meta || key != SPLIT_BOUNDARY_KEY);
+    std::fs::remove_dir_all(directory)?;
+    // An engine splits its store only after a report of the live data.
+    let engine = FjallEngine::open(directory, &FjallOptions::default())?;
+    let earlier = Vec::from_iter(earlier.into_iter().filter(|(space, ..)| *space == Keyspace::Data));
+    let is_deleted = |key: &Bytes| !current.iter().any(|entry| entry.0 == Keyspace::Data && entry.1 == key);
+    let deleted = Vec::from_iter(earlier.into_iter().filter(|(_, key, _)| is_deleted(key)));
+    ensure!(!deleted.is_empty(), "no key was removed");
+    let removals =
+        Vec::from_iter(deleted.iter().map(|(space, key, _)| Mutation::Remove { space: *space, key: key.clone() }));
+    let puts = deleted.into_iter().chain(current).map(|(space, key, value)| Mutation::Put { space, key, value });
+    for mutations in Vec::from_iter(puts.chain(removals)).chunks(PIPELINE) {
+        engine.commit(mutations)?;
+    }
+    Ok(())
+}
+
 async fn crash_during_split(cluster: &mut Cluster) -> anyhow::Result<Report> {
-    cluster.recreate_at_level(DATA_LEVEL_4).await?;
+    let store = cluster.nodes[0].data_directory().join("data");
+    wait_for_metric(cluster, "annulus_storage_shards", |shards| shards == SHARDS)?;
     let mut model = Model::load(cluster)?;
+    cluster.kill(0)?;
+    let loaded = read_store(&store)?;
+    cluster.spawn(0, &Wrapper::None)?;
+    cluster.settle().await?;
     // Delete too few keys to trigger a full compaction. Then wait until the node has garbage-collected the Dynamo-level tombstones.
-    // The deleted values are still in the single tree, hidden only by LSM tombstones, and the split must not resurrect them.
+    // The deleted values will be in the single tree, hidden only by LSM tombstones, and the split must not resurrect them.
     model.write(cluster, (0..KEYS).step_by(8), |_| None)?;
     wait_for_metric(cluster, "annulus_tombstones", |tombstones| tombstones == 0)?;
-    ensure!(metrics(cluster)?.get("annulus_storage_shards")? == 0, "the store was split below data level 5");
-    restart_with_slow_disk(cluster).await?;
-    cluster.level = Some(DATA_LEVEL_5);
+    cluster.kill(0)?;
+    rewrite_unsharded(&store, loaded)?;
+    cluster.spawn(0, &slow_disk())?;
     cluster.settle().await?;
     model.crash_until(cluster, |metrics| Ok(metrics.get("annulus_storage_shards")? == SHARDS)).await
 }

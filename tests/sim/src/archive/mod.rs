@@ -19,7 +19,7 @@ use annulus_node::guest::Guest;
 use annulus_node::node::{self, Resources};
 use annulus_redis::database::Database;
 use annulus_replication::peers::StallMeter;
-use annulus_replication::storage::{ActorIds, Committer, MemoryEngine};
+use annulus_replication::storage::{Committer, MemoryEngine};
 use anyhow::{Context, Result, anyhow};
 use check::{ACCOUNT, Checker, Fact};
 use parking_lot::Mutex;
@@ -181,7 +181,6 @@ async fn join(shared: &Arc<Shared>, skew_ms: &Arc<AtomicI64>) -> Result<Guest> {
         let resources = Resources {
             committer: Committer::inline(engine.clone(), &limits, Duration::ZERO, |_, _| {}),
             overlays: node::overlays(&limits),
-            actor_ids: ActorIds::open(engine.clone(), 0)?,
             wall: Arc::new(move || {
                 Duration::from_millis(clock.true_wall_ms().saturating_add_signed(skew_ms.load(Relaxed)))
             }),

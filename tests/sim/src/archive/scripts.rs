@@ -35,7 +35,6 @@ pub(crate) fn adapt(scripted: ScriptedScenario, scenario: Scenario) -> Scenario 
             random.commit_time = random.commit_time.min(Duration::from_millis(60));
             Scenario {
                 scripted: Some(scripted),
-                level: None,
                 checks_freshness: false,
                 fault_interval: random.fault_interval * 2,
                 ..random

@@ -19,7 +19,7 @@ const REQUESTS_LISTED_MAX: usize = 6;
 /// Maximum duration of a write while one node is down, excluding network and disk latencies. It allows for the time that the write
 /// waits for the failed node.
 const WRITE_LATENCY_MAX: Duration = Duration::from_millis(500);
-/// At the newest data level, one replica coordinates all deletions of a key, so that their counts are exact. If that replica is the one
+/// One replica coordinates all deletions of a key, so that their counts are exact. If that replica is the one
 /// that fails, a deletion also waits this long for the failure detector.
 const SUSPECTED_AFTER: Duration = Duration::from_millis(750);
 
@@ -57,7 +57,7 @@ pub fn write_latency(shared: &Shared, node: usize, request: &Request) {
     // Allow for connecting, and for the messages that nodes exchange before and after they wait for the failed node.
     let limit = WRITE_LATENCY_MAX + scenario.latency_max * 10 + scenario.tick * 10 + scenario.commit_time * 4;
     let latency = request.ended.unwrap_or_default().saturating_sub(request.started);
-    let is_counted = request.command == Command::Delete && scenario.level.is_none();
+    let is_counted = request.command == Command::Delete;
     if latency > if is_counted { limit + SUSPECTED_AFTER } else { limit } {
         let message = format!(
             "n-{node} took {latency:?} for {:?} of {:?} at {:?}",

@@ -285,12 +285,12 @@ impl World {
 }
 
 impl Proposed {
-    /// Returns whether the objects from a quorum read include this proposal's writes. `progress_of` increases with each write of
+    /// Returns whether the objects from a quorum read include this proposal's writes. `counter_of` increases with each write of
     /// the actor to the object, and never decreases.
     fn is_included_in(&self, objects: &[(Bytes, Object)]) -> bool {
         self.written.iter().all(|Item { key, object }| {
-            let progress = Object::decode(object.clone()).unwrap().progress_of(self.actor);
-            objects.iter().any(|(read_key, object)| read_key == key && object.progress_of(self.actor) >= progress)
+            let progress = Object::decode(object.clone()).unwrap().counter_of(self.actor);
+            objects.iter().any(|(read_key, object)| read_key == key && object.counter_of(self.actor) >= progress)
         })
     }
 }

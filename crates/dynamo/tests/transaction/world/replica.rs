@@ -12,7 +12,6 @@ use bytes::Bytes;
 use dynamo::anti_entropy::item_hash;
 use dynamo::hlc::Hlc;
 use dynamo::object::{Actor, Change, Object, WriteContext};
-use dynamo::ring::DATA_LEVEL_MAX;
 use dynamo::transaction::{Answer, Item, Items, LocalCopy, Message, Proposal, Rejection};
 use std::collections::BTreeSet;
 
@@ -127,7 +126,7 @@ pub(super) fn with_write(object: &Object, actor: Actor, write_id: WriteId) -> Ob
     member.extend(id.to_be_bytes());
     let timestamp = object.max_timestamp().unwrap_or(Hlc(0)).next();
     let change = Change::AddMembers(vec![member.into()]);
-    object.change(&change, WriteContext { actor, timestamp, now_ms: 0, level: DATA_LEVEL_MAX }).0.unwrap()
+    object.change(&change, WriteContext { actor, timestamp, now_ms: 0 }).0.unwrap()
 }
 
 pub(super) fn write_ids(object: &Object) -> BTreeSet<WriteId> {

@@ -119,7 +119,7 @@ async fn read_window(
     Ok(Bitmap::from_bytes(content.unwrap_or_default()))
 }
 
-/// Returns the commands that overwrite the destination with the result. Nodes of earlier versions can execute them too.
+/// Returns the commands that overwrite the destination with the result.
 fn to_writes(server: &Server, command: &Command, result: Bitmap) -> Vec<Command> {
     let key = &command.arguments[2];
     let bytes_max = server.store.limits().value_bytes_max;

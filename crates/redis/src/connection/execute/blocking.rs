@@ -12,7 +12,6 @@ use super::run_without_blocking;
 use crate::catalogue::table::{Id, Spec};
 use crate::clients::memory::{MemoryReservation, REPLY_COPIES};
 use crate::commands::arguments::parse_pop_timeout;
-use crate::commands::legacy::check_level;
 use crate::commands::lists::MultiPop;
 use crate::commands::{sorted_sets, stream_groups, streams, wait_condition};
 use crate::keyspace::{Scope, Store};
@@ -161,7 +160,6 @@ fn check_options(spec: &Spec, arguments: &[Bytes]) -> Result<(), CommandError> {
 
 /// Executes `XREAD` and `XREADGROUP`. Without `BLOCK`, the command does not wait.
 async fn wait_for_entries(server: &Server, client: &Client, command: &mut Command) -> Result<Reply, CommandError> {
-    check_level(&*server.store, command.spec, &command.arguments)?;
     let in_group = command.spec.id == Id::Xreadgroup;
     let scope = command.scope;
     let timeout = streams::parse_read(&command.arguments, command.spec.id)?.timeout;

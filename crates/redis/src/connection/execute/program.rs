@@ -7,9 +7,9 @@ use super::{listings, run_per_key};
 use crate::broker::events::KeyEvent;
 use crate::catalogue::table::{Access, Id, Plan};
 use crate::clients::memory::MemoryReservation;
-use crate::commands::legacy::check_level;
 use crate::connection::memory::{MEMORY_WAIT_DIVISOR, RETRY_INTERVAL};
 use crate::keyspace::{ATTEMPTS_MAX, read_majority};
+use crate::previous;
 use crate::protocol::error::{AbortCause, CommandError};
 use crate::protocol::reply::Reply;
 use crate::scripting::scripts;
@@ -111,7 +111,7 @@ pub(super) async fn run_commands(
     {
         return Ok(false);
     }
-    let keys = keys_with_home_first(server, commands, watched)?;
+    let keys = keys_with_home_first(server, commands, watched);
     let unanswered = || commands.iter().filter(|command| command.outcome.is_none());
     let is_read_only = unanswered().all(|command| match command.spec.access {
         Access::All => !command.spec.is_flush(),
@@ -121,10 +121,10 @@ pub(super) async fn run_commands(
     // A command's `scope` holds the settings of its connection.
     let scope = commands.last().map(|command| command.scope).unwrap_or_default();
     program.options.protocol = scope.protocol.number();
-    program.options.multi_slot = server.is_atomic_across_slots();
+    program.options.multi_slot = !server.refuses_cross_slot();
     let script = commands.iter().find(|command| command.spec.group == "scripting");
     let restricted = script.or_else(|| unanswered().find(|command| command.spec.access == Access::All));
-    program.user = restricted.map(|command| caller_acl_line(command, server.store.level())).unwrap_or_default();
+    program.user = restricted.map(|command| caller_acl_line(command)).unwrap_or_default();
     program.options.write_quorum = script.map_or(0, |_| write_quorum(&*server.store));
     let user = restricted.and_then(|command| command.user.clone());
     // A program's messages are sent only after the commit, so a PUBLISH inside a program cannot count its receivers, and replies 1.
@@ -143,14 +143,16 @@ pub(super) async fn run_commands(
         if is_deferred_publish(command) {
             continue;
         }
-        match portable_arguments(server, command).await {
+        let arguments = command.arguments.clone();
+        match scripts::translate(&server.scripts, &*server.store, command.user.as_deref(), command.spec, arguments)
+            .await
+        {
             Ok(arguments) => {
                 let database = command.scope.database.number().into();
                 program.commands.push(messages::Command { arguments, database });
             }
             Err(error @ CommandError::Request(_)) => return Err(error),
-            // The script does not exist, or older nodes do not support the command. The other commands still execute, as in
-            // Redis.
+            // The script does not exist. The other commands still execute, as in Redis.
             Err(error) => command.outcome = Some(Err(error)),
         }
     }
@@ -175,16 +177,8 @@ pub(super) async fn run_commands(
 }
 
 /// Returns the declared keys of a program. The slot of the first is the *home slot*, whose leader executes the program.
-fn keys_with_home_first(
-    server: &Server,
-    commands: &[&mut Command],
-    watched: &[WatchedKey],
-) -> Result<Vec<Bytes>, CommandError> {
+fn keys_with_home_first(server: &Server, commands: &[&mut Command], watched: &[WatchedKey]) -> Vec<Bytes> {
     let mut keys = declared_stored_keys(commands.iter().map(|command| &**command), watched);
-    // Atomicity across slots depends on the ring's data level, so fail if this node has no ring yet.
-    if !are_in_same_slot(&keys) && server.store.ring().is_none() {
-        return Err(RequestError::NoRing.into());
-    }
     match commands {
         // `keys` is sorted. Put a blocking command's keys back in argument order, because its client waits at the source key's leader.
         [blocked] if blocked.plan == Plan::Blocking && watched.is_empty() => {
@@ -194,12 +188,12 @@ fn keys_with_home_first(
             keys.insert(0, flush_lock());
         }
         // `choose` prefers the slot that this node's multi-slot transactions have used most in the current second.
-        _ if server.is_atomic_across_slots() && !are_in_same_slot(&keys) => {
+        _ if !server.refuses_cross_slot() && !are_in_same_slot(&keys) => {
             server.home_slots.choose(&mut keys, server.store.now_ms());
         }
         _ => {}
     }
-    Ok(keys)
+    keys
 }
 
 /// Disconnects the subscribers of keyspace events if a program has failed but may have committed. The program's
@@ -234,18 +228,11 @@ pub(super) fn are_in_same_slot(keys: &[Bytes]) -> bool {
     keys.iter().all(|key| slot(key) == slot(&keys[0]))
 }
 
-/// Returns the arguments of a command in a form that every node of the ring can execute. For example, EVALSHA becomes EVAL.
-async fn portable_arguments(server: &Server, command: &Command) -> Result<Vec<Bytes>, CommandError> {
-    check_level(&*server.store, command.spec, &command.arguments)?;
-    let user = command.user.as_deref();
-    scripts::translate(&server.scripts, &*server.store, user, command.spec, command.arguments.clone()).await
-}
-
 /// Returns the permissions of a command's caller as a line of an ACL file. An empty string means unrestricted.
-fn caller_acl_line(command: &Command, level: u32) -> String {
+fn caller_acl_line(command: &Command) -> String {
     match &command.user {
         Some(user) if user.has_all_permissions() => String::new(),
-        Some(user) => user.to_acl_line_at(level),
+        Some(user) => user.to_acl_line(),
         None => String::from("user nobody off"),
     }
 }
@@ -325,24 +312,17 @@ async fn run_program(
             }
         } else if program.options.multi_slot || are_in_same_slot(&keys) {
             ProgramResult::parse(transact(server, &keys, encoded, request).await?)?
-        } else if server.refuses_cross_slot() {
-            return Err(CommandError::CrossSlot);
         } else {
-            // Below data level 5, a program over several slots is not atomic.
-            server.across_slots.run(program.clone(), keys.clone(), consistency).await?
+            return Err(CommandError::CrossSlot);
         };
         if result.missing_listings.is_empty() && result.other_slot_keys.is_empty() {
             let is_skipped = program.uses_whole_database && result.replies.is_empty() && !result.watched_changed;
-            return if is_skipped { Err(CommandError::OlderLeader) } else { Ok(result) };
+            return if is_skipped { Err(previous::SKIPPED) } else { Ok(result) };
         }
         keys.extend(result.other_slot_keys);
         missing_listings = result.missing_listings;
         if matches!(origin, Origin::Pipeline) && !missing_listings.is_empty() {
-            // A leader of version 0.11.0 would omit the keys that earlier commands of this program create.
-            return Err(CommandError::Aborted(
-                AbortCause::Other,
-                String::from("ERR a script that lists keys must execute alone"),
-            ));
+            return Err(previous::listing_in_pipeline());
         }
     }
     Err(CommandError::Aborted(
@@ -357,8 +337,7 @@ async fn run_program(
 fn empty_snapshot(server: &Server) -> Snapshot {
     let now_ms = server.store.now_ms();
     let timestamp = Hlc::from_wall(now_ms);
-    let write_context =
-        WriteContext { actor: placeholder_actor(), timestamp, now_ms, level: server.store.level() };
+    let write_context = WriteContext { actor: placeholder_actor(), timestamp, now_ms };
     Snapshot { objects: Arc::new(HashMap::<Bytes, Object>::new()), slot: None, write_context }
 }
 

@@ -8,6 +8,7 @@ use super::program::{Origin, are_in_same_slot, declared_stored_keys, run_command
 use crate::catalogue::table::Access;
 use crate::config::CrossSlotTransactions;
 use crate::keyspace::read_majority;
+use crate::previous;
 use crate::protocol::error::CommandError;
 use crate::protocol::reply::Reply;
 use crate::state::command::{Command, Transaction, Watch};
@@ -16,7 +17,6 @@ use crate::store::{Consistency, KeyValue, OPERATIONS_MAX, RequestError};
 use crate::transaction::messages::{ProgramResult, WatchedKey};
 use crate::transaction::program::Program;
 use bytes::Bytes;
-use dynamo::ring::DATA_LEVEL_CLAIMS;
 use futures::future::join;
 use futures::stream::{self, StreamExt};
 use prost::Message;
@@ -55,9 +55,8 @@ pub(super) async fn watch_key(store: &dyn KeyValue, key: Bytes) -> Result<Watch,
 async fn read_watched(store: &dyn KeyValue, key: Bytes) -> Result<WatchedKey, CommandError> {
     let object = read_majority(store, &key).await?;
     let now_ms = store.now_ms();
-    let level = store.level();
-    let unclaimed = WatchedKey::of(key.clone(), &object, now_ms, level);
-    if level < DATA_LEVEL_CLAIMS || !object.needs_claim(now_ms) || store.policy().read_only {
+    let unclaimed = WatchedKey::of(key.clone(), &object, now_ms);
+    if !object.needs_claim(now_ms) || store.policy().read_only {
         return Ok(unclaimed);
     }
     // Replicas remove a tombstone at different times. A replica that still has the tombstone would copy it back
@@ -123,11 +122,8 @@ async fn execute_queued(
     let is_atomic = match mode {
         _ if has_one_slot && !keys.is_empty() => true,
         CrossSlotTransactions::Batch | CrossSlotTransactions::Refuse if has_one_slot => false,
-        // Atomicity across slots depends on the ring's data level, so a ring that arrived in the middle of the `EXEC` could change how
-        // it must execute.
-        _ if server.store.ring().is_none() => return Err(RequestError::NoRing.into()),
         CrossSlotTransactions::Refuse => return Err(CommandError::CrossSlot),
-        CrossSlotTransactions::Batch => !watched.is_empty() && server.is_atomic_across_slots(),
+        CrossSlotTransactions::Batch => !watched.is_empty(),
         CrossSlotTransactions::Atomic => true,
     };
     if !is_atomic {
@@ -137,7 +133,7 @@ async fn execute_queued(
     if !watched.is_empty() || mode == CrossSlotTransactions::Refuse || uses_whole_database {
         let result =
             run_commands(server, &mut Vec::from_iter(&mut *commands), watched.clone(), Origin::Exec(&exec)).await;
-        if result != Err(CommandError::OlderLeader) {
+        if result != Err(previous::SKIPPED) {
             return result;
         }
         server.metrics.non_atomic_execs.fetch_add(1, Relaxed);

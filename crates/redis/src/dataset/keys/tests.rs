@@ -21,7 +21,7 @@ use crate::watchers::Watchers;
 use async_trait::async_trait;
 use dynamo::hlc::Hlc;
 use dynamo::object::{Actor, WriteContext};
-use dynamo::ring::{DATA_LEVEL_1, DATA_LEVEL_MAX, RingView};
+use dynamo::ring::RingView;
 use dynamo::token::slot;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
@@ -98,10 +98,6 @@ impl CommandStore for TransactionStore {
         NOW_MS
     }
 
-    fn level(&self) -> u32 {
-        DATA_LEVEL_1
-    }
-
     fn cluster(&self) -> Option<&dyn KeyValue> {
         Some(self)
     }
@@ -137,7 +133,7 @@ impl KeyValue for TransactionStore {
         let timestamp = Hlc::from_wall(NOW_MS + 1000 * number as u64);
         // An arbitrary writer ID for the version vectors.
         let actor = Actor { incarnation: 1, birth: 1 };
-        let write_context = WriteContext { actor, timestamp, now_ms: NOW_MS, level: DATA_LEVEL_MAX };
+        let write_context = WriteContext { actor, timestamp, now_ms: NOW_MS };
         let slot = keys.first().map(|key| slot(key));
         let snapshot = Snapshot { objects: Arc::new(all.clone()), slot, write_context };
         let ProgramOutcome::Done { reply, writes, .. } =
@@ -181,7 +177,7 @@ impl KeyValue for TransactionStore {
         unimplemented!()
     }
 
-    async fn key_count(&self, _: Database, _: Consistency) -> Result<Option<u64>, RequestError> {
+    async fn key_count(&self, _: Database, _: Consistency) -> Result<u64, RequestError> {
         unimplemented!()
     }
 
@@ -239,10 +235,6 @@ impl KeyValue for TransactionStore {
     }
 
     fn watchers(&self) -> Option<Arc<Watchers>> {
-        unimplemented!()
-    }
-
-    fn tracks_all_changes(&self) -> bool {
         unimplemented!()
     }
 
@@ -333,11 +325,12 @@ async fn part_that_exceeds_the_limits_of_a_transaction_is_halved() {
 }
 
 #[tokio::test]
-async fn expiring_fields_are_refused_below_data_level_3() {
-    let field = Field { name: "name".into(), value: "value".into(), expires_at_ms: Some(NOW_MS + 1000) };
+async fn expiring_fields_are_restored() {
+    let field = Field { name: "name".into(), value: "value".into(), expires_at_ms: Some(NOW_MS + 60_000) };
     let item = Item { database: 0, key: "hash".into(), value: Ok(Value::Hash(vec![field])), expires_at_ms: None };
-    let written = put(&TransactionStore::default(), &item).await;
-    assert!(matches!(written, Err(PutError::Refused(why)) if why.contains("data level 3")));
+    let store = TransactionStore::default();
+    put(&store, &item).await.unwrap();
+    assert!(store.values()[&item.key] == item.value.unwrap());
 }
 
 /// A consumer that never acknowledges leaves such entries in a stream that is trimmed.

@@ -1,4 +1,4 @@
--- Implements FCALL as an ordinary EVAL script, so that nodes of earlier releases, which lack Redis functions, can run it too.
+-- Implements FCALL as an ordinary EVAL script, so that the leader needs no copy of the libraries.
 -- `...` is the library's code, wrapped in a Lua function. The last element of ARGV is the name of the function to call.
 -- This file is joined into one line and put before the library's code, so that the library keeps its line numbers. Comments must
 -- therefore be on lines of their own, which are removed.

@@ -264,16 +264,12 @@ fn without_shebang(script: &Bytes) -> Result<(Bytes, String), CommandError> {
 
 impl Interpreter {
     fn new() -> mlua::Result<Self> {
-        Self::with_sandbox(include_str!("sandbox.lua"))
-    }
-
-    fn with_sandbox(sandbox: &str) -> mlua::Result<Self> {
         let lua = Lua::new_with(StdLib::TABLE | StdLib::STRING | StdLib::MATH, LuaOptions::new())?;
         lua.set_memory_limit(BYTES_MAX)?;
         let triggers = HookTriggers::new().every_nth_instruction(HOOK_INSTRUCTIONS);
         lua.set_global_hook(triggers, |lua, _| check_time_limit(lua))?;
         patterns::install(&lua)?;
-        let sandbox = lua.load(sandbox).set_name("=sandbox").into_function()?;
+        let sandbox = lua.load(include_str!("sandbox.lua")).set_name("=sandbox").into_function()?;
         let json_settings = json::SharedSettings::default();
         let libraries = (
             native::library(&lua)?,
@@ -453,42 +449,12 @@ mod tests {
         let script = wrap_library(
             b"\nredis.register_function('two', function() redis.call('GET', '{a}1') redis.call('GET', '{a}2') end)",
         );
-        let mut interpreter = Interpreter::with_sandbox(include_str!("sandbox.lua")).unwrap();
+        let mut interpreter = Interpreter::new().unwrap();
         let store = empty_snapshot();
         let mut state = ScriptState::new(store.clone(), Scope::default());
         // Pretend that the script has already run for longer than `SPECULATION_TIME_MAX` when it accesses the first missing key.
         state.started -= 2 * SPECULATION_TIME_MAX;
         let _ = interpreter.run(state, &script, &[], &[Bytes::from("two")]);
         assert_eq!(store.missing_count(), 2);
-    }
-
-    /// The script from `wrap_library` runs on the leader of its keys' hash slot, in the leader's sandbox. During an upgrade, the
-    /// leader may still run an earlier release.
-    #[test]
-    fn functions_run_in_the_sandbox_of_earlier_releases() {
-        let earlier = include_str!("../../../../../tests/released/f66ac0f/sandbox.lua");
-        let library = b"\nlocal function register(name, callback)\n\
-                        redis.register_function{function_name = name, callback = callback} end\n\
-                        redis.log(redis.LOG_WARNING, 'this is said once, when it is loaded')\n\
-                        register('echo', function(keys, args) return {keys[1], args[1], #args} end)\n\
-                        register('fails', function()\n error('failure') end)\n\
-                        register('asks', function() redis.call('nosuch') end)\n";
-        let script = wrap_library(library);
-        for sandbox in [include_str!("sandbox.lua"), earlier] {
-            let mut interpreter = Interpreter::with_sandbox(sandbox).unwrap();
-            let mut call = |name: &'static str| {
-                let state = ScriptState::new(empty_snapshot(), Scope::default());
-                let (key, arguments) = (Bytes::from("key"), ["argument", name].map(Bytes::from));
-                interpreter.run(state, &script, &[key], &arguments).0.unwrap_or_else(Reply::from)
-            };
-            let echoed = ["key", "argument"].map(|text| Reply::Bulk(Bytes::from(text)));
-            assert_eq!(call("echo"), Reply::Array([&echoed[..], &[Reply::Integer(1)]].concat()));
-            for (name, error) in [
-                ("fails", "ERR user_function:7: failure script: fails, on @user_function:7."),
-                ("asks", "ERR Unknown Redis command called from script script: asks, on @user_function:8."),
-            ] {
-                assert_eq!(call(name), Reply::Error(error.to_owned()));
-            }
-        }
     }
 }

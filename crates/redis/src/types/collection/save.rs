@@ -4,7 +4,6 @@ use super::Collection;
 use crate::collections::{Head, PageKey, Tree};
 use crate::protocol::error::CommandError;
 use crate::store::{Causality, Write};
-use crate::types::legacy;
 use bytes::Bytes;
 use dynamo::object::{Context, Kind, Payload, pack_expiring_hash, pack_string, pack_tree};
 use prost::Message;
@@ -32,14 +31,6 @@ impl Collection<'_> {
     pub(crate) async fn save(mut self) -> Result<(), CommandError> {
         let is_deleted =
             self.len() == 0 && matches!(self.kind, Kind::Set | Kind::Hash | Kind::List | Kind::SortedSet);
-        // At data level 1, write the flat format. A collection that already has pages keeps them: the server that wrote it had already
-        // seen the level being raised.
-        if !self.store.supports_trees() && self.trees.iter().all(Tree::is_flat) {
-            return match is_deleted {
-                true => Ok(self.store.delete(self.key.clone()).await.map(drop)?),
-                false => self.save_flat().await,
-            };
-        }
         self.trees.iter_mut().for_each(|tree| *tree = std::mem::take(tree).into_paged());
         if self.trees.iter().any(Tree::has_too_long_prefixes) {
             return Err(PREFIXES_TOO_LONG);
@@ -79,15 +70,6 @@ impl Collection<'_> {
             bytes -= largest.root_bytes();
             largest.shrink_root();
         }
-    }
-
-    async fn save_flat(self) -> Result<(), CommandError> {
-        if !self.exists {
-            self.store.delete(self.key.clone()).await?;
-        }
-        let trees = self.trees.into_iter().map(Tree::into_flat).collect();
-        legacy::write(self.store, self.key, self.kind, trees, self.head.metadata).await?;
-        if self.exists { Ok(()) } else { self.store.expire(self.key, self.expires_at_ms).await }
     }
 
     /// Writes the dirty pages and deletes the unused ones.

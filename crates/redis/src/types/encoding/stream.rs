@@ -1,8 +1,8 @@
 //! The stored format of a Redis stream.
 //!
 //! A stream is stored as a *head*, which has its metadata, and several *trees*: sorted maps whose items are `collections::Entry`
-//! key-value pairs. One tree has the stream's entries. Each consumer group has one tree for its pending entries and, from data
-//! level 4, another for its consumers. The module `value` has the in-memory form of a complete stream. Its `Entry`, which this file
+//! key-value pairs. One tree has the stream's entries. Each consumer group has one tree for its pending entries and
+//! another for its consumers. The module `value` has the in-memory form of a complete stream. Its `Entry`, which this file
 //! imports, is a stream entry.
 
 use crate::collections;
@@ -28,7 +28,7 @@ pub(crate) struct Head {
     /// The highest ID of any deleted entry. Earlier releases do not record it.
     #[prost(message, optional, tag = "4")]
     pub(crate) max_deleted: Option<EntryId>,
-    /// Set once the stream has been used with idempotent producers, which requires data level 6.
+    /// Set once the stream has been used with idempotent producers.
     #[prost(message, optional, tag = "5")]
     pub(crate) producers: Option<Producers>,
 }

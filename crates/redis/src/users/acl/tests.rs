@@ -369,16 +369,6 @@ fn logins_do_not_wait_while_operator_users_are_loaded() {
     assert_eq!(login(&acl, "a.old", "secret"), Err(LoginError::Wrong));
 }
 
-/// Version 0.6.0 would deny everything to a script whose user has a rule for a command that it does not know.
-#[test]
-fn line_for_older_nodes_omits_newer_commands() {
-    let user = &parse("user app on nopass ~* +@all -@json -del").unwrap()["app"];
-    assert!(user.to_acl_line_at(5).ends_with(" +@all -del"), "{}", user.to_acl_line_at(5));
-    assert!(user.to_acl_line_at(6).contains(" -json.set"));
-    let user = &parse("user app on nopass +@all -@dangerous").unwrap()["app"];
-    assert!(user.to_acl_line().contains(" -hotkeys|get") && !user.to_acl_line_at(6).contains("hotkeys"));
-}
-
 #[test]
 fn put_and_delete_with_a_context_also_need_the_permission_for_set_and_del() {
     for (rules, expected) in [
@@ -395,7 +385,5 @@ fn put_and_delete_with_a_context_also_need_the_permission_for_set_and_del() {
         let permitted =
             ["annulus get k", "annulus put k v", "annulus del k context"].map(|line| permits(user, line));
         assert_eq!(permitted, expected, "{rules}");
-        let line = user.to_acl_line_at(6);
-        assert!(!line.contains("annulus|put") && !line.contains("annulus|del"), "older nodes would reject {line}");
     }
 }

@@ -7,7 +7,7 @@
 //!
 //! A node also needs one actor for each sibling that it has coordinated, so that a client's context can cover only that client's value.
 
-use crate::storage::{ActorIds, Committer, EngineError};
+use crate::storage::{ActorIds, Committer};
 use dynamo::object::{Actor, Context, Object};
 use dynamo::token::{SLOTS, Token};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -20,7 +20,7 @@ pub(super) struct Actors {
     /// For each hash slot, the lowest birth whose actor may be reused. For older actors, the node may have forgotten the counter.
     slot_floors: Vec<AtomicU64>,
     /// Like `slot_floors`, but for all slots. It is raised after a failed commit, which may roll back dots that peers have already
-    /// received. [`Self::enable_monotonic`] also raises it.
+    /// received.
     floor: AtomicU64,
     /// The number of failed commits that `floor` accounts for.
     failed_commits: AtomicU64,
@@ -39,19 +39,6 @@ impl Actors {
             failed_commits: AtomicU64::new(0),
             committer,
         }
-    }
-
-    /// Switches to births that increase across restarts, and stops reusing the existing actors. Call it only if all members of the
-    /// ring support such births. Returns `false` if this process had already switched.
-    ///
-    /// # Errors
-    /// Fails if the engine fails.
-    pub(super) fn enable_monotonic(&self, now_ms: u64) -> Result<bool, EngineError> {
-        let has_just_switched = self.actor_ids.enable_monotonic(now_ms)?;
-        if has_just_switched {
-            self.floor.fetch_max(self.actor_ids.next(), Ordering::AcqRel);
-        }
-        Ok(has_just_switched)
     }
 
     /// Returns the actor for a write that replaces the values in `context`, or all for `None`. That is an existing actor of this node

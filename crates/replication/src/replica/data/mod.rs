@@ -25,11 +25,10 @@ use crate::replica::table::recount::recount_on_rollback;
 use crate::replica::time::NodeClock;
 use crate::replica::timestamps::Timestamper;
 use crate::ring_state::RingState;
-use crate::storage::{ActorIds, EngineError, Purpose};
+use crate::storage::{ActorIds, Purpose};
 use actors::Actors;
 use annulus_store::config::Limits;
 use dynamo::object::Object;
-use dynamo::ring::DATA_LEVEL_4;
 use dynamo::token::Token;
 use pruning::RecentlyPruned;
 use std::cmp::Ordering;
@@ -45,8 +44,6 @@ pub struct ObjectStore {
     recently_pruned: RecentlyPruned,
     siblings_max: usize,
     siblings_refused: AtomicU64,
-    /// Number of obsolete version vector entries above which an object is pruned.
-    obsolete_entries_max: usize,
     ring: Arc<RingState>,
     clock: Arc<NodeClock>,
     observers: Arc<Observers>,
@@ -82,7 +79,6 @@ impl ObjectStore {
             recently_pruned: RecentlyPruned::default(),
             siblings_max: limits.siblings_max,
             siblings_refused: AtomicU64::new(0),
-            obsolete_entries_max: limits.obsolete_entries_max,
             ring: ring.clone(),
             clock: clock.clone(),
             observers: observers.clone(),
@@ -91,16 +87,6 @@ impl ObjectStore {
             flushes: flushes.clone(),
             timestamper: timestamper.clone(),
         }
-    }
-
-    /// Enables version vector pruning and monotonic actor IDs once the ring's data level allows them. Returns whether this call
-    /// enabled them.
-    pub(super) fn apply_data_level(&self) -> Result<bool, EngineError> {
-        if self.ring.data_level() < DATA_LEVEL_4 {
-            return Ok(false);
-        }
-        self.summary.counters.set_obsolete_entries_max(self.obsolete_entries_max);
-        self.actors.enable_monotonic(self.clock.now_ms())
     }
 
     /// Returns the number of writes rejected for too many siblings since the node started.

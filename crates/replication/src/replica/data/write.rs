@@ -11,7 +11,6 @@ use annulus_store::{Causality, Write, Written};
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
 use dynamo::object::{Actor, Context, Dot, Object, Payload, SiblingLimits, Value};
-use dynamo::ring::DATA_LEVEL_MARKED_OVERWRITES;
 use dynamo::timestamping::TimestampMode;
 use dynamo::token::Token;
 use std::sync::atomic::Ordering;
@@ -146,8 +145,7 @@ impl ObjectStore {
         }
         // Advance the clock past the write's timestamp.
         self.clock.observe(timestamp);
-        let is_overwrite =
-            write.causality == Causality::Overwrite && self.ring.data_level() >= DATA_LEVEL_MARKED_OVERWRITES;
+        let is_overwrite = write.causality == Causality::Overwrite;
         let value =
             Value { timestamp, expires_at_ms: write.expires_at_ms, payload: write.payload.clone(), is_overwrite };
         let trimmed = context.as_ref().and_then(|_| self.make_room(key, before, &write.payload, now_ms));

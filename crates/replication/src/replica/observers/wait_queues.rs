@@ -20,9 +20,6 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, timeout_at};
 use uuid::Uuid;
 
-/// How long a cross-slot transaction may hold the lock of a hash slot.
-const SLOT_LOCK_TIMEOUT_MS: u64 = 2000;
-
 /// Identifies a blocked client: the node that it is connected to, and its number on that node.
 pub type ClientId = (Uuid, u64);
 /// A client's position in a wait queue: the time at which it blocked, in Unix milliseconds, and its identity.
@@ -53,17 +50,10 @@ impl WaitQueueTable {
     pub fn enter(&self, awaited: &[AwaitedKey], since_ms: u64, client: ClientId, now_ms: u64) {
         let mut queues = self.queues.lock();
         for awaited in awaited {
-            let new_queue = || {
-                if awaited.is_slot_lock() {
-                    WaitQueue::with_wakeup_timeout_ms(SLOT_LOCK_TIMEOUT_MS)
-                } else {
-                    WaitQueue::default()
-                }
-            };
             // Copy the bytes, because a slice would retain the whole request buffer.
             let key = Bytes::copy_from_slice(&awaited.key);
             let condition = Bytes::copy_from_slice(&awaited.condition);
-            queues.entry(AwaitedKey { key, condition }).or_insert_with(new_queue).enter(since_ms, client, now_ms);
+            queues.entry(AwaitedKey { key, condition }).or_default().enter(since_ms, client, now_ms);
         }
         self.has_queues.store(!queues.is_empty(), Ordering::SeqCst);
         drop(queues);
@@ -211,11 +201,6 @@ impl WaitQueueTable {
             results.extend(queues_of_key.map(|(_, queue)| f(queue)));
         }
         results
-    }
-
-    /// Returns whether a client holds the slot lock that this queue is for. Waking a client grants it the lock.
-    pub fn is_slot_lock_held(&self, awaited: &AwaitedKey, now_ms: u64) -> bool {
-        self.queues.lock().get(awaited).is_some_and(|queue| queue.has_active_wakeup(now_ms))
     }
 
     /// Registers a local blocked client, and returns the channel on which it is woken.

@@ -9,14 +9,14 @@ use super::database_counters::{DatabaseCounters, decode_count};
 use super::index::Position;
 use crate::invariant::Invariant;
 use annulus_store::database::Database;
-use annulus_store::hidden_keys::transfer_due_at_ms;
+use annulus_store::old::{is_unfinished_transfer, outlives_its_expiry};
 use annulus_store::{PageKey, is_page, referenced_collections};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use dynamo::hlc::Hlc;
 use dynamo::object::Object;
 use dynamo::token::{PartitionCount, SLOTS, Token, slots};
 use std::ops::Range;
-use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
 /// Number of databases that clients can select.
 const DATABASES: usize = Database::COUNT as usize;
@@ -56,7 +56,7 @@ pub struct Counters {
     databases: [DatabaseCounters; DATABASES],
     /// Objects with more [obsolete version vector entries](Object::obsolete_entries) than this are scheduled for pruning. An entry is
     /// obsolete once all its values have been replaced.
-    obsolete_entries_max: AtomicUsize,
+    obsolete_entries_max: usize,
 }
 
 /// The sum of the counters of several hash slots.
@@ -164,9 +164,11 @@ impl ObjectStats {
             // stored key ever refers to its pages, so no change of a key would reveal that they are garbage.
             Some(page) if page.number == 0 => Some(written.millis().saturating_add(NEW_COLLECTION_CHECK_MS)),
             Some(page) => page.is_free_list().then_some(DUE_NOW_MS),
-            None => object.first_field_expiry_ms().or_else(|| transfer_due_at_ms(key, object)),
+            None => object
+                .first_field_expiry_ms()
+                .or_else(|| is_unfinished_transfer(key, object).then_some(DUE_NOW_MS)),
         };
-        let dead_from_ms = object.dead_from_ms();
+        let dead_from_ms = object.dead_from_ms().filter(|_| !outlives_its_expiry(key, object));
         Self {
             live,
             database,
@@ -203,7 +205,7 @@ impl Default for Counters {
         Self {
             slots: (0..SLOTS).map(empty).collect(),
             databases: Default::default(),
-            obsolete_entries_max: AtomicUsize::new(usize::MAX),
+            obsolete_entries_max: usize::MAX,
         }
     }
 }
@@ -211,7 +213,7 @@ impl Default for Counters {
 impl Counters {
     /// Updates the counters of the token's hash slot for an object that changes from `before` to `after`. Returns the difference.
     pub fn replace(&self, token: Token, before: ObjectStats, after: ObjectStats) -> Delta {
-        let needs_pruning = after.obsolete_entries > self.obsolete_entries_max.load(Ordering::Relaxed);
+        let needs_pruning = after.obsolete_entries > self.obsolete_entries_max;
         let prune_at_ms = needs_pruning.then_some(after.written.millis().saturating_add(PRUNE_INTERVAL_MS));
         // If the object no longer refers to a collection, that collection's pages are garbage.
         let orphans_pages = before.collections > 0 && before.collections != after.collections;
@@ -330,15 +332,8 @@ impl Counters {
     }
 
     /// Sets the number of obsolete version vector entries above which an object is scheduled for pruning.
-    pub(in crate::replica) fn set_obsolete_entries_max(&self, obsolete_entries_max: usize) {
-        self.obsolete_entries_max.store(obsolete_entries_max, Ordering::Relaxed);
-    }
-
-    /// Schedules a garbage collection scan of every hash slot that has objects.
-    pub(in crate::replica) fn schedule_full_scan(&self) {
-        for counters in self.slots.iter().filter(|counters| counters.items.load(Ordering::Relaxed) > 0) {
-            counters.due_ms.store(DUE_NOW_MS, Ordering::Relaxed);
-        }
+    pub(in crate::replica) fn with_obsolete_entries_max(self, obsolete_entries_max: usize) -> Self {
+        Self { obsolete_entries_max, ..self }
     }
 
     /// Starts a garbage collection scan of a hash slot, and clears the slot's due time. The caller must visit every object, and

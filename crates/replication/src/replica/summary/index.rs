@@ -5,8 +5,8 @@
 //! key = 0xff  section:u8  at_ms:u64 big endian  token  key         the value is empty
 //! ```
 //!
-//! The ledger replaces an object's entry in the commit that changes the object. Earlier releases do not,
-//! so after one of them has used the volume, the index is *stale* until a background task has rebuilt it. Removal never relies on an
+//! The ledger replaces an object's entry in the commit that changes the object. Versions before 0.7.0 did not,
+//! so on their volumes, the index is *stale* until a background task has rebuilt it. Removal never relies on an
 //! entry: every replica checks the object itself.
 
 use crate::replica::storage_key::token_and_key;

@@ -21,8 +21,9 @@ use std::sync::Arc;
 pub(in crate::replica) fn count_all(
     engine: &dyn Engine,
     flush_times: &[u64],
+    obsolete_entries_max: usize,
 ) -> Result<(Counters, Leaves), EngineError> {
-    let counters = Counters::default();
+    let counters = Counters::default().with_obsolete_entries_max(obsolete_entries_max);
     let leaves = Leaves::default();
     counters.record_flushes(flush_times);
     let ranges = token_ranges(engine.scan_concurrency());
@@ -142,7 +143,7 @@ mod tests {
         // The timestamps are 0 to 9999, so 6000 keys are newer than this flush.
         let flushed = &[Hlc::from_wall(3999).0];
         let ((parallel, parallel_leaves), (sequential, sequential_leaves)) =
-            (count_all(&disk, flushed).unwrap(), count_all(&memory, flushed).unwrap());
+            (count_all(&disk, flushed, usize::MAX).unwrap(), count_all(&memory, flushed, usize::MAX).unwrap());
         assert_eq!(sequential.total().items, 10_000);
         let since_flush =
             |slot: u16| parallel.database(Database::default()).keys_since_flush(slot.into()).unwrap();

@@ -1,6 +1,6 @@
 //! Tracks timestamps that were ahead of this node's wall clock when it received them.
 //!
-//! Such a *future timestamp* comes from a clock that is fast or, below data level 5, from a retried write. A coordinator that has
+//! Such a *future timestamp* comes from a clock that is fast. A coordinator that has
 //! missed a value with a future timestamp would give the next write an earlier timestamp, and the new write would be lost. So replicas
 //! report future timestamps in their replies, and the coordinator repeats its write with a later timestamp.
 //!

@@ -1,4 +1,4 @@
-//! The binary format of an object's *structure*: all its state except the entries, which `codec.rs` encodes.
+//! The binary format of an object's *structure*: all its state except the entries, which `object/codec.rs` encodes.
 //!
 //! An *actor* is a writing node. Its *entry* holds its version vector counter and the siblings that it wrote. `replaced_at` is the
 //! time of the newest write that replaced the whole key.
@@ -17,12 +17,12 @@
 //!                                                     ascending by dot; `entry` is the index of the entry of the dot's actor
 //! ```
 
-use super::codec::{ACTOR_BYTES_MIN, CodecError, Reader, put_actor, put_bytes, put_varint, varint_len};
-use super::legacy::cells::{Cell, CellKind, CellValue};
-use super::legacy::tally::{Mark, Tallies, Tally};
-use super::siblings::{CollectionExpiry, Object};
-use super::{Actor, Dot};
+use super::cells::{Cell, CellKind, CellValue, Cells};
+use super::tally::{Mark, Tallies, Tally};
+use super::{CollectionExpiry, Old};
 use crate::hlc::Hlc;
+use crate::object::codec::{ACTOR_BYTES_MIN, CodecError, Reader, put_actor, put_bytes, put_varint, varint_len};
+use crate::object::{Actor, Dot, Object};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 // Minimum encoded sizes, which bound the counts in untrusted input.
@@ -32,14 +32,15 @@ const CELL_BYTES_MIN: usize = 3;
 const CELL_VALUE_BYTES_MIN: usize = 10;
 
 impl Object {
-    pub(super) fn structure_len(&self) -> usize {
-        let collection_expiry = match self.collection_expiry {
+    pub(in crate::object) fn structure_len(&self) -> usize {
+        let old = self.old();
+        let expiry = match old.expiry {
             None => 1,
             Some(CollectionExpiry { at_ms: None, .. }) => 9,
             Some(CollectionExpiry { at_ms: Some(at_ms), .. }) => 9 + varint_len(at_ms),
         };
-        let cells = self.cells.0.iter().map(|cell| self.cell_len(cell)).sum::<usize>();
-        8 + collection_expiry + tallies_len(&self.tallies) + varint_len(self.cells.0.len() as u64) + cells
+        let cells = old.cells.0.iter().map(|cell| self.cell_len(cell)).sum::<usize>();
+        8 + expiry + tallies_len(&old.tallies) + varint_len(old.cells.0.len() as u64) + cells
     }
 
     fn cell_len(&self, cell: &Cell) -> usize {
@@ -57,9 +58,10 @@ impl Object {
         self.entries.partition_point(|entry| entry.actor < actor) as u64
     }
 
-    pub(super) fn encode_structure(&self, bytes: &mut BytesMut) {
+    pub(in crate::object) fn encode_structure(&self, bytes: &mut BytesMut) {
         bytes.put_u64_le(self.replaced_at.0);
-        match self.collection_expiry {
+        let old = self.old();
+        match old.expiry {
             None => bytes.put_u8(0),
             Some(CollectionExpiry { timestamp, at_ms }) => {
                 bytes.put_u8(if at_ms.is_none() { 1 } else { 2 });
@@ -69,9 +71,9 @@ impl Object {
                 }
             }
         }
-        put_tallies(bytes, &self.tallies);
-        put_varint(bytes, self.cells.0.len() as u64);
-        for cell in &self.cells.0 {
+        put_tallies(bytes, &old.tallies);
+        put_varint(bytes, old.cells.0.len() as u64);
+        for cell in &old.cells.0 {
             let is_field = cell.kind == CellKind::Field;
             bytes.put_u8(u8::from(is_field));
             put_bytes(bytes, &cell.name);
@@ -92,30 +94,28 @@ impl Object {
 
     /// Decodes the structure into `self`. The entries must already be decoded, and `self.replaced_at` must be the timestamp of the
     /// newest sibling.
-    pub(super) fn decode_structure<B: Buf>(&mut self, reader: &mut Reader<B>) -> Result<(), CodecError> {
+    pub(in crate::object) fn decode_structure<B: Buf>(
+        &mut self,
+        reader: &mut Reader<B>,
+    ) -> Result<(), CodecError> {
         let newest_sibling_at = std::mem::replace(&mut self.replaced_at, Hlc(reader.fixed_u64()?));
-        self.collection_expiry = match reader.byte()? {
+        let expiry = match reader.byte()? {
             0 => None,
             1 => Some(CollectionExpiry { timestamp: Hlc(reader.fixed_u64()?), at_ms: None }),
             2 => Some(CollectionExpiry { timestamp: Hlc(reader.fixed_u64()?), at_ms: Some(reader.varint()?) }),
             _ => return Err(CodecError::NotCanonical),
         };
-        self.tallies = read_tallies(reader)?;
-        let count = reader.count(CELL_BYTES_MIN)?;
-        self.cells.0.reserve(count);
-        for _ in 0..count {
-            let cell = self.decode_cell(reader)?;
-            let previous = self.cells.0.last();
-            if previous.is_some_and(|previous| (previous.kind, &previous.name) >= (cell.kind, &cell.name)) {
-                return Err(CodecError::NotCanonical);
-            }
-            self.cells.0.push(cell);
+        let tallies = read_tallies(reader)?;
+        let cells = reader.read_vec(CELL_BYTES_MIN, |reader| self.decode_cell(reader))?;
+        if !cells.is_sorted_by(|one, next| (one.kind, &one.name) < (next.kind, &next.name)) {
+            return Err(CodecError::NotCanonical);
         }
+        self.old = Old { tallies, cells: Cells(cells), expiry }.boxed();
         let replaced_at = self.replaced_at;
         // The last condition rejects a redundant structure. An object is *plain* if its structure has no expiry, tallies or cells.
         // Such an object needs a structure only if `replaced_at` differs from the timestamp of the newest sibling.
         let canonical = newest_sibling_at <= replaced_at
-            && self.collection_expiry.is_none_or(|collection_expiry| collection_expiry.timestamp >= replaced_at)
+            && expiry.is_none_or(|expiry| expiry.timestamp >= replaced_at)
             && (!self.is_plain() || newest_sibling_at != replaced_at);
         if canonical { Ok(()) } else { Err(CodecError::NotCanonical) }
     }
@@ -189,10 +189,10 @@ fn prefixed_len(bytes: &Bytes) -> usize {
 }
 
 /// Zigzag encoding: maps signed numbers of small magnitude to small unsigned numbers.
-pub(super) fn zigzag(number: i64) -> u64 {
+pub(in crate::object) fn zigzag(number: i64) -> u64 {
     ((number << 1) ^ (number >> 63)).cast_unsigned()
 }
 
-pub(super) fn unzigzag(number: u64) -> i64 {
+pub(in crate::object) fn unzigzag(number: u64) -> i64 {
     (number >> 1).cast_signed() ^ -(number & 1).cast_signed()
 }

@@ -16,7 +16,7 @@ use std::cmp::Ordering;
 
 /// The type of collection that a cell belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(in crate::object) enum CellKind {
+pub(super) enum CellKind {
     /// A member of a set; its values are empty.
     Member,
     /// A field of a hash.
@@ -25,7 +25,7 @@ pub(in crate::object) enum CellKind {
 
 /// A member of a set or a field of a hash.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(in crate::object) struct Cell {
+pub(super) struct Cell {
     pub kind: CellKind,
     pub name: Bytes,
     /// Concurrent values, ascending by dot. Empty if the cell has been removed.
@@ -37,7 +37,7 @@ pub(in crate::object) struct Cell {
 
 /// One value of a cell.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(in crate::object) struct CellValue {
+pub(super) struct CellValue {
     pub dot: Dot,
     pub timestamp: Hlc,
     pub bytes: Bytes,
@@ -45,7 +45,7 @@ pub(in crate::object) struct CellValue {
 
 /// All cells of an object, ascending by kind and name.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(in crate::object) struct Cells(pub Vec<Cell>);
+pub(super) struct Cells(pub Vec<Cell>);
 
 impl Cell {
     fn sort_key(&self) -> (CellKind, &[u8]) {
@@ -57,13 +57,13 @@ impl Cell {
     }
 
     /// Returns the value that clients see: the last write wins.
-    pub(in crate::object) fn winner(&self) -> Option<&CellValue> {
+    pub(super) fn winner(&self) -> Option<&CellValue> {
         self.values.iter().max_by_key(|value| (value.timestamp, value.dot))
     }
 
     /// Returns the timestamp of the newest value or live increment, or `None` if there is none. `replaced_at` is when the whole key
     /// was last overwritten; older increments are not live.
-    pub(in crate::object) fn newest(&self, replaced_at: Hlc) -> Option<Hlc> {
+    pub(super) fn newest(&self, replaced_at: Hlc) -> Option<Hlc> {
         let values = self.values.iter().map(|value| value.timestamp).max();
         values.max(self.tallies.total(replaced_at).map(|total| total.newest))
     }
@@ -90,69 +90,28 @@ impl Cell {
 }
 
 impl Cells {
-    pub(in crate::object) fn is_empty(&self) -> bool {
+    pub(super) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    pub(in crate::object) fn of(&self, kind: CellKind) -> impl Iterator<Item = &Cell> {
+    pub(super) fn of(&self, kind: CellKind) -> impl Iterator<Item = &Cell> {
         self.0.iter().filter(move |cell| cell.kind == kind)
     }
 
-    fn find(&self, kind: CellKind, name: &[u8]) -> Result<usize, usize> {
-        self.0.binary_search_by(|cell| cell.sort_key().cmp(&(kind, name)))
-    }
-
-    pub(in crate::object) fn get(&self, kind: CellKind, name: &[u8]) -> Option<&Cell> {
-        self.find(kind, name).ok().map(|at| &self.0[at])
-    }
-
-    pub(in crate::object) fn get_mut(&mut self, kind: CellKind, name: &[u8]) -> Option<&mut Cell> {
-        self.find(kind, name).ok().map(|at| &mut self.0[at])
-    }
-
-    /// Returns the cell with this name, creating it if necessary.
-    pub(in crate::object) fn entry(&mut self, kind: CellKind, name: &Bytes) -> &mut Cell {
-        let at = match self.find(kind, name) {
-            Ok(at) => at,
-            Err(at) => {
-                let cell = Cell { kind, name: name.clone(), values: Vec::new(), tallies: Tallies::default() };
-                self.0.insert(at, cell);
-                at
-            }
-        };
-        &mut self.0[at]
-    }
-
-    /// Replaces the values of each named cell with a single value. Names must be unique.
-    pub(in crate::object) fn put<'a>(
-        &mut self,
-        kind: CellKind,
-        values: impl Iterator<Item = (&'a Bytes, CellValue)>,
-    ) {
-        let mut new_cells = Vec::new();
-        for (name, value) in values {
-            match self.get_mut(kind, name) {
-                Some(cell) => {
-                    cell.tallies.clear();
-                    cell.values = vec![value];
-                }
-                None => {
-                    new_cells.push(Cell {
-                        kind,
-                        name: name.clone(),
-                        values: vec![value],
-                        tallies: Tallies::default(),
-                    });
-                }
-            }
+    /// Replaces the values of a set member, and returns whether the member is new.
+    pub(super) fn put_member(&mut self, name: &Bytes, value: CellValue) -> bool {
+        let cell =
+            Cell { kind: CellKind::Member, name: name.clone(), values: vec![value], tallies: Tallies::default() };
+        let found = self.0.binary_search_by(|other| other.sort_key().cmp(&cell.sort_key()));
+        match found {
+            Ok(at) => self.0[at] = cell,
+            Err(at) => self.0.insert(at, cell),
         }
-        // Sort once: inserting a million cells one by one takes quadratic time, about an hour.
-        self.0.append(&mut new_cells);
-        self.0.sort_by(|one, other| one.sort_key().cmp(&other.sort_key()));
+        found.is_err()
     }
 
     /// Removes the locally known values and increments of all cells that match `select`.
-    pub(in crate::object) fn remove_all(&mut self, select: impl Fn(&Cell) -> bool) {
+    pub(super) fn remove_all(&mut self, select: impl Fn(&Cell) -> bool) {
         for cell in self.0.iter_mut().filter(|cell| select(cell)) {
             cell.values.clear();
             cell.tallies.clear();
@@ -161,25 +120,25 @@ impl Cells {
     }
 
     /// Drops the values that were written before `replaced_at`.
-    pub(in crate::object) fn discard_before(&mut self, replaced_at: Hlc) {
+    pub(super) fn discard_before(&mut self, replaced_at: Hlc) {
         for cell in &mut self.0 {
             cell.values.retain(|value| value.timestamp >= replaced_at);
         }
         self.0.retain(|cell| !cell.is_empty());
     }
 
-    pub(in crate::object) fn newest(&self, kind: CellKind, replaced_at: Hlc) -> Option<Hlc> {
+    pub(super) fn newest(&self, kind: CellKind, replaced_at: Hlc) -> Option<Hlc> {
         self.of(kind).filter_map(|cell| cell.newest(replaced_at)).max()
     }
 
     /// Returns the newest timestamp in any cell, including those of cleared increments.
-    pub(in crate::object) fn max_timestamp(&self) -> Option<Hlc> {
+    pub(super) fn max_timestamp(&self) -> Option<Hlc> {
         let values = |cell: &Cell| cell.values.iter().map(|value| value.timestamp).max();
         self.0.iter().filter_map(|cell| values(cell).max(cell.tallies.newest())).max()
     }
 
     /// Merges the cells of two replicas. A value that either replica has removed stays removed.
-    pub(in crate::object) fn merge(&self, other: &Self, our_context: &Context, their_context: &Context) -> Self {
+    pub(super) fn merge(&self, other: &Self, our_context: &Context, their_context: &Context) -> Self {
         let mut merged = Vec::with_capacity(self.0.len().max(other.0.len()));
         // Merges a cell that only one replica has.
         let one_sided = |cell: &Cell, other_context: &Context| {

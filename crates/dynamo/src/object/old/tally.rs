@@ -13,7 +13,7 @@ use std::cmp::Ordering;
 
 /// A high-water mark: the value of an actor's sum at one point in time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(in crate::object) struct Mark {
+pub(super) struct Mark {
     /// Hybrid logical clock time of the last increment. An actor's timestamps for a key increase, so a later mark includes all
     /// increments of an earlier mark.
     pub timestamp: Hlc,
@@ -23,7 +23,7 @@ pub(in crate::object) struct Mark {
 
 /// The increments of one actor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(in crate::object) struct Tally {
+pub(super) struct Tally {
     pub actor: Actor,
     /// The sum after the newest known increment.
     pub latest: Mark,
@@ -33,11 +33,11 @@ pub(in crate::object) struct Tally {
 
 /// The increments of all actors, ascending by actor.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(in crate::object) struct Tallies(pub Vec<Tally>);
+pub(super) struct Tallies(pub Vec<Tally>);
 
 /// The total of the increments that have not been replaced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::object) struct Total {
+pub(super) struct Total {
     /// The sum, modulo 2⁶⁴.
     pub sum: i64,
     /// Timestamp of the last increment.
@@ -52,12 +52,12 @@ impl Tally {
 }
 
 impl Tallies {
-    pub(in crate::object) fn is_empty(&self) -> bool {
+    pub(super) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
     /// Returns the total of the increments that have not been replaced, or `None` if there are none.
-    pub(in crate::object) fn total(&self, replaced_at: Hlc) -> Option<Total> {
+    pub(super) fn total(&self, replaced_at: Hlc) -> Option<Total> {
         let live = self.0.iter().filter(|tally| tally.is_live(replaced_at));
         live.fold(None, |total: Option<Total>, tally| {
             let sum = tally.latest.sum.wrapping_sub(tally.cleared.sum);
@@ -69,41 +69,18 @@ impl Tallies {
         })
     }
 
-    /// Records an increment by `actor`.
-    pub(in crate::object) fn add(&mut self, actor: Actor, timestamp: Hlc, delta: i64, replaced_at: Hlc) {
-        let at = match self.0.binary_search_by_key(&actor, |tally| tally.actor) {
-            Ok(at) => at,
-            Err(at) => {
-                self.0.insert(at, Tally { actor, latest: Mark::default(), cleared: Mark::default() });
-                at
-            }
-        };
-        let tally = &mut self.0[at];
-        if !tally.is_live(replaced_at) {
-            // Clear the old increments explicitly. If only `replaced_at` excluded them, the new timestamp would make them count again.
-            tally.cleared = tally.cleared.max(tally.latest);
-        }
-        tally.latest = Mark { timestamp, sum: tally.latest.sum.wrapping_add(delta) };
-    }
-
-    /// Returns the timestamp of the actor's last increment.
-    pub(in crate::object) fn last_increment_at(&self, actor: Actor) -> Hlc {
-        let tally = self.0.binary_search_by_key(&actor, |tally| tally.actor);
-        tally.map_or(Hlc::default(), |at| self.0[at].latest.timestamp)
-    }
-
     /// Marks all locally known increments as replaced.
-    pub(in crate::object) fn clear(&mut self) {
+    pub(super) fn clear(&mut self) {
         for tally in &mut self.0 {
             tally.cleared = tally.cleared.max(tally.latest);
         }
     }
 
-    pub(in crate::object) fn newest(&self) -> Option<Hlc> {
+    pub(super) fn newest(&self) -> Option<Hlc> {
         self.0.iter().map(|tally| tally.latest.timestamp.max(tally.cleared.timestamp)).max()
     }
 
-    pub(in crate::object) fn merge(&self, other: &Self) -> Self {
+    pub(super) fn merge(&self, other: &Self) -> Self {
         let mut merged = Vec::with_capacity(self.0.len().max(other.0.len()));
         let (mut ours, mut theirs) = (self.0.iter().peekable(), other.0.iter().peekable());
         while let (Some(our), Some(their)) = (ours.peek(), theirs.peek()) {
