@@ -5,6 +5,7 @@
 //! Objects that the cluster does not own are never written: see [`crate::ownership`].
 
 mod error;
+mod held;
 mod jobs;
 mod migration;
 mod removed_names;

@@ -56,7 +56,7 @@ fn room_for_temporary_node(desired: &Desired, observed: &Observed, [hosts, zones
     if !migration.has_disposable_volumes {
         return Room::Lacking("the storage class has no provisioner, or retains deleted volumes");
     }
-    // `has_started` stays unset if an old CRD keeps the status from recording it. Make no attempt in that case,
+    // `has_started` stays unset if the status cannot record it. Make no attempt in that case,
     // because an attempt that is not recorded would be repeated forever.
     if migration.spread.lacks_room || !migration.spread.has_started {
         return NO_PLACE;

@@ -4,12 +4,15 @@
 //! is therefore *held*: its pod template, ring and other objects stay as they are, so that its nodes keep serving. The hold ends when
 //! the cluster hibernates. It then resumes with this release, whose nodes wait in quarantine until the planner has raised the level.
 
+use super::action::Recovery;
+use super::recover;
 use super::{
     Action, Desired, Observed, Pod, Quarantine, Reason, Workload, desired_ring, hibernation, rollout, workload,
 };
 use annulus_proto::{PROTOCOL, previous};
 use dynamo::moves::Change;
 use dynamo::ring::{DATA_LEVEL, Ring};
+use dynamo::token::HashKey;
 use std::collections::BTreeSet;
 
 /// Returns whether the cluster is held. If the nodes do not show their release, [`Observed::was_too_old`] decides.
@@ -34,12 +37,28 @@ pub(super) fn hold(desired: &Desired, observed: &Observed, waiting: &mut Vec<Rea
     if let Some(workload) = observed.workload.as_ref().filter(|workload| workload.deletes_claims) {
         return Some(Action::KeepClaims { uid: workload.uid.clone() });
     }
-    if hibernation::is_due(desired, observed) {
+    if hibernation::is_due(desired, observed) && can_resume(desired, observed, waiting) {
         return hibernation::decide(observed, waiting);
     }
     waiting.push(Reason::ReleaseTooOld);
+    for pod in observed.pods.iter().filter(|pod| observed.will_lose_volume(pod)) {
+        waiting.extend(observed.volume(pod.ordinal).map(|volume| Reason::ClaimDeleted {
+            volume: volume.name.clone(),
+            pod: pod.name.clone(),
+            precondition: String::from("helm rollback has restored the earlier operator"),
+            incarnation: None,
+        }));
+    }
     report_unresponsive(desired, observed, waiting);
     None
+}
+
+/// Whether the level could be raised after hibernation. It could not if the stored ring is lost, and a silent member may have the
+/// newest one. A hibernation that has started continues, although its nodes become silent.
+fn can_resume(desired: &Desired, observed: &Observed, waiting: &mut Vec<Reason>) -> bool {
+    let unused_hash_key = HashKey([0; 16]);
+    observed.workload.as_ref().is_none_or(|workload| workload.replicas == 0)
+        || !matches!(recover::current_ring(desired, observed, unused_hash_key, waiting), Recovery::Wait(Some(_)))
 }
 
 /// Chooses the next action under a ring of an earlier data level: starts the pods, and then raises the level. Nothing else is

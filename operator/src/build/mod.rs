@@ -40,8 +40,8 @@ pub use resources::{default_memory, have_same_resources, job_resources};
 pub use ring_config_map::{RING_KEY, SIGNATURE_KEY, ring_config_map, ring_config_map_name, signed_ring};
 pub use secret_template::{apply_template, template_problem};
 pub use services::{
-    PEER_PORT, RESP_PORT, client_service, is_awaiting_restore, is_closed_to_clients, is_following, node_address,
-    nodes_service, promoted_standby, restore_would_delete_writes,
+    PEER_PORT, RESP_PORT, blocks_clients, client_service, is_awaiting_restore, is_closed_to_clients, is_following,
+    node_address, nodes_service, promoted_standby, restore_would_delete_writes,
 };
 pub use stateful_set::{PROVEN_ANNOTATION, REPLICAS_ANNOTATION, stateful_set, template_patch, with_replicas};
 pub use user_secret::{

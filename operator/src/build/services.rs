@@ -106,6 +106,13 @@ pub fn restore_would_delete_writes(cluster: &KeyValueCluster) -> bool {
     cluster.spec.restore.as_ref().is_some_and(is_redis_server) && !is_awaiting_restore(cluster) && !is_done
 }
 
+/// Whether a Service for clients selects no pod.
+#[must_use]
+pub fn blocks_clients(service: &Service) -> bool {
+    let selector = service.spec.as_ref().and_then(|spec| spec.selector.as_ref());
+    selector.is_some_and(|selector| selector.contains_key(BLOCK_CLIENTS_LABEL))
+}
+
 /// Builds the Service for clients. Any ready node can serve any key.
 #[must_use]
 pub fn client_service(cluster: &KeyValueCluster) -> Service {

@@ -98,8 +98,12 @@ async fn reconcile_cluster(operator: &Operator, cluster: &KeyValueCluster) -> Re
     // Update the PVCs' owner references even if the planned action failed. They implement `spec.storage.onDelete`, and the user may
     // delete the cluster at any time.
     let owners_error = executor.update_claim_owners(desired_unless_paused).await.err();
+    let access_error = match may_write && desired.is_ok() && is_held(&snapshot.observed) {
+        true => executor.update_client_access().await.err(),
+        false => None,
+    };
 
-    let applied = writes.into_result(jobs_error.or(owners_error));
+    let applied = writes.into_result(jobs_error.or(owners_error).or(access_error));
     let spec_error = desired.err().or(pods_error).or(rejection_error).or(jobs_spec_error);
     report_status(operator, cluster, &snapshot, &plan, spec_error.as_ref(), &applied, &jobs).await?;
     applied?;

@@ -286,6 +286,32 @@ fn lost_ring_is_restored_from_the_waiting_nodes() {
     }
 }
 
+/// The cluster could not resume, because the silent member may have the newest ring.
+#[test]
+fn held_cluster_without_its_ring_keeps_serving_while_a_member_is_silent() {
+    let (release, level) = TOO_OLD[0];
+    let mut world = aged(running(1), release, level);
+    world.config_map = None;
+    world.pods.get_mut(&0).unwrap().silent = true;
+    world.desired.hibernate = true;
+    let plan = world.tick();
+    assert!(plan.action.is_none() && plan.waiting.iter().any(|reason| reason.code() == "RestoreNeedsMember"));
+    world.restore_responses();
+    hibernate(&mut world);
+    assert_upgrades(&mut world);
+}
+
+#[test]
+fn held_cluster_says_that_a_deleted_claim_prevents_its_hibernation() {
+    let (release, level) = TOO_OLD[0];
+    let mut world = aged(running(1), release, level);
+    world.desired.hibernate = true;
+    let mut observed = world.observe();
+    observed.volumes[0].terminating = true;
+    let plan = next_plan(&world, &observed);
+    assert!(plan.action.is_none() && plan.waiting.iter().any(|reason| reason.code() == "ClaimDeleted"));
+}
+
 #[test]
 fn ring_of_a_waiting_node_is_not_used_without_a_valid_signature() {
     let mut world = resumed();

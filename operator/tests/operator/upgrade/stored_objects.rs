@@ -168,3 +168,23 @@ async fn objects_of_an_older_cluster_are_unchanged_until_it_hibernates() {
     stored.reconcile().await;
     assert_eq!(stored.workload(), json!([4, NEW_IMAGE]));
 }
+
+#[tokio::test]
+async fn held_cluster_blocks_and_admits_clients() {
+    const SERVICE: &str = "/api/v1/namespaces/default/services/demo";
+    const CRON_JOB: &str = "/apis/batch/v1/namespaces/default/cronjobs/demo-backup";
+    let mut stored = Stored::new(VERSION_0_6).await;
+    let open = stored.server.get(SERVICE)["spec"]["selector"].clone();
+    let status = stored.cluster.status.clone();
+    let backup = stored.cluster.status.as_mut().unwrap().backup.as_mut().unwrap();
+    backup.last_success.as_mut().unwrap().taken_over = Some("a standby".to_owned());
+    stored.reconcile().await;
+    assert_ne!(stored.server.get(SERVICE)["spec"]["selector"], open, "a replaced primary accepts clients");
+
+    // The objects are now those of a cluster whose restore has just ended.
+    stored.cluster.status = status;
+    let writes = stored.reconcile().await;
+    assert_eq!(stored.server.get(SERVICE)["spec"]["selector"], open);
+    assert!(writes.iter().any(|path| path == CRON_JOB), "the schedule stays suspended: {writes:?}");
+    assert_eq!(stored.workload(), json!([4, OLD_IMAGE]));
+}
