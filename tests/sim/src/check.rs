@@ -203,7 +203,7 @@ fn count_copies(shared: &Shared, op: &Op, disks: &[Vec<Context>]) -> Option<usiz
 }
 
 /// Whether any write in `all` is concurrent with `op`. Such a write may have replaced `op` before any disk stored `op`.
-fn has_concurrent_write<'a>(op: &Op, mut all: impl Iterator<Item = &'a Op>) -> bool {
+pub(crate) fn has_concurrent_write<'a>(op: &Op, mut all: impl Iterator<Item = &'a Op>) -> bool {
     all.any(|other| {
         let started_before_op_ended = op.ended.is_none_or(|ended| other.started <= ended);
         let ended_after_op_started = other.ended.is_none_or(|ended| ended >= op.started);

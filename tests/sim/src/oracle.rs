@@ -203,6 +203,14 @@ impl Oracle {
         self.by_op.entry(op).or_default().push(later);
     }
 
+    /// Whether no disk has stored the overwrite `op`, or it was [superseded](Self::supersede).
+    #[must_use]
+    pub fn may_be_superseded(&self, op: &Op) -> bool {
+        let is_other =
+            |dot: &Dot| self.events.get(&(op.key.clone(), *dot)).is_some_and(|event| event.op != Some(op.id));
+        self.dots_of(op.id).is_empty() || self.dots_of(op.id).iter().any(is_other)
+    }
+
     /// Returns the dots under which a client's write was stored. There are several if the write was retried at another
     /// coordinator, or superseded.
     #[must_use]

@@ -1,6 +1,6 @@
 //! Checks get, put and scan against what their clients were shown, instead of trusting the contexts that nodes return.
 
-use crate::check::describe;
+use crate::check::{describe, has_concurrent_write};
 use crate::history::{Kind, Op, OpId};
 use crate::shared::Shared;
 use dynamo::object::{Dot, Value};
@@ -51,7 +51,12 @@ pub fn scan_sees_writes(shared: &Shared, scan: &Op, listed: &[Option<OpId>]) {
                     && (op.sent_context.is_none() || oracle.dots_of(write.id).iter().any(|dot| covers(op, *dot)))
             }
         };
-        if !listed.contains(&Some(write.id)) && !ops.iter().any(may_hide) {
+        // A resent overwrite is not stored if it finds a later value, even that of a put. The key exists in either case.
+        let is_superseded = write.kind == Kind::Overwrite
+            && !scan.is_resp
+            && oracle.may_be_superseded(write)
+            && has_concurrent_write(write, ops.iter().copied());
+        if !listed.contains(&Some(write.id)) && !is_superseded && !ops.iter().any(may_hide) {
             shared.report_violation("scans-see-writes", format!("{} misses {}", describe(scan), describe(write)));
         }
     }
